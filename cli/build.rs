@@ -19,7 +19,7 @@ fn git(arguments: &[&str]) -> Option<String> {
 fn commit() -> Option<String> {
     let watch = |name: &str, or_directory: bool| {
         let path = git(&["rev-parse", "--git-path", name])?;
-        // Cargo would run the script on every build for a path that does not exist.
+        // Only existing paths are watched: Cargo would rerun this script on every build for a missing one.
         let mut candidates = Path::new(&path).ancestors();
         let existing = match or_directory {
             true => candidates.find(|it| it.exists()),

@@ -88,7 +88,7 @@ fn main() {
         }
     };
     println!(
-        "hello {} on pod {} listens on port {port}",
+        "hello {} on pod {} is listening on port {port}",
         identity.version, identity.pod
     );
     let open = Arc::new(AtomicUsize::new(0));
@@ -271,7 +271,7 @@ fn call(target: &upstream::Target, headers: Vec<(String, String)>) -> Response {
         Err(error) => (
             "502 Unreachable".to_owned(),
             Vec::new(),
-            format!("the upstream cannot be called: {error}\n"),
+            format!("failed to call the upstream: {error}\n"),
         ),
     }
 }

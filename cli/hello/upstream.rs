@@ -68,7 +68,7 @@ pub fn get(target: &Target, headers: &[(String, String)]) -> io::Result<Response
     request.push_str("\r\n");
     (&stream).write_all(request.as_bytes())?;
     let mut reader = BufReader::new(stream);
-    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "not an HTTP answer");
+    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid HTTP response");
     let mut line = String::new();
     let mut head = (&mut reader).take(MAX_HEAD_BYTES);
     head.read_line(&mut line)?;
@@ -154,7 +154,7 @@ fn resolve(host: &str) -> io::Result<IpAddr> {
         if dots >= enough { 0 } else { names.len() },
         host.to_owned(),
     );
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, format!("no address of {host}"));
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, format!("no address found for {host}"));
     for name in &names {
         for server in &servers {
             // The cluster DNS address is in the primary IP family, so query that family first.
@@ -186,7 +186,7 @@ fn query_dns(server: IpAddr, name: &str, kind: u16) -> io::Result<Option<IpAddr>
     })?;
     socket.connect((server, DNS_PORT))?;
     socket.set_read_timeout(Some(DNS_TIMEOUT))?;
-    // The ephemeral port is as hard to guess as a random query ID.
+    // The ephemeral port serves as the query ID, because it is as hard to guess as a random number.
     let id = socket.local_addr()?.port().to_be_bytes();
     let mut question = vec![id[0], id[1], 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.trim_end_matches('.').split('.') {

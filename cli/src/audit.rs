@@ -29,7 +29,7 @@ pub struct Audit {
 
 impl Audit {
     /// Returns the server's audit options, or `None` if auditing is disabled.
-    pub fn read(self) -> Option<AuditOptions> {
+    pub fn into_options(self) -> Option<AuditOptions> {
         Some(AuditOptions {
             log: self.audit_log_path?,
             policy: self.audit_policy_file,
@@ -64,13 +64,13 @@ impl Audit {
         let mut arguments = Vec::new();
         let mut add = |option: &str, value: String| arguments.extend([option.to_owned(), value]);
         if let Some(log) = &self.audit_log_path {
-            let own = match log.file_name() {
+            let server_log = match log.file_name() {
                 Some(name) if log.as_os_str() != "-" => {
                     log.with_file_name(format!("{server}-{}", name.to_string_lossy()))
                 }
                 _ => log.clone(),
             };
-            add("--audit-log-path", own.display().to_string());
+            add("--audit-log-path", server_log.display().to_string());
         }
         if let Some(policy) = &self.audit_policy_file {
             add("--audit-policy-file", policy.display().to_string());

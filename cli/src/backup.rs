@@ -30,7 +30,7 @@ enum Command {
         #[arg(long)]
         without_key: bool,
         #[command(flatten)]
-        place: ClusterFlags,
+        cluster: ClusterFlags,
     },
     /// Check the integrity of a backup and print its revision, origin and size
     Verify {
@@ -67,8 +67,8 @@ pub async fn run(options: Options) -> Result<()> {
         Command::Save {
             file,
             without_key,
-            place,
-        } => save(&file, without_key, &place).await,
+            cluster,
+        } => save(&file, without_key, &cluster).await,
         Command::Verify { file } => {
             println!("{} is valid: {}", file.display(), read(&file)?);
             Ok(())
@@ -105,14 +105,14 @@ pub async fn run(options: Options) -> Result<()> {
     }
 }
 
-async fn save(file: &Path, without_key: bool, place: &ClusterFlags) -> Result<()> {
+async fn save(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<()> {
     if file.exists() {
         bail!(
             "{} already exists; choose a new file name for the backup",
             file.display()
         );
     }
-    let mut parts = place
+    let mut parts = cluster
         .client()?
         .backup(without_key)
         .await

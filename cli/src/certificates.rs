@@ -69,8 +69,8 @@ fn certificate_rows(data: &Path) -> Result<Vec<Vec<String>>> {
     files.sort();
     let row = |file: &PathBuf| -> Result<Vec<String>> {
         let pem = std::fs::read_to_string(file)?;
-        let span = Validity::of(&pem)?;
-        let left = span
+        let validity = Validity::of(&pem)?;
+        let remaining = validity
             .ends
             .duration_since(SystemTime::now())
             .unwrap_or_default();
@@ -84,10 +84,10 @@ fn certificate_rows(data: &Path) -> Result<Vec<Vec<String>>> {
             if is_root {
                 "-".to_owned()
             } else {
-                date(span.renewal_time())?
+                date(validity.renewal_time())?
             },
-            date(span.ends)?,
-            (left.as_secs() / DAY.as_secs()).to_string(),
+            date(validity.ends)?,
+            (remaining.as_secs() / DAY.as_secs()).to_string(),
         ])
     };
     let rows = files

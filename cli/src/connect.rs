@@ -40,7 +40,7 @@ pub struct ClusterFlags {
     pub context: Option<String>,
 }
 
-/// The inputs of the selection other than flags.
+/// Inputs of the cluster selection other than command-line flags.
 struct Environment {
     kubeconfig: Option<OsString>,
     home: Option<PathBuf>,
@@ -50,7 +50,7 @@ struct Environment {
 }
 
 impl Environment {
-    fn of_process(directories: [&str; 2]) -> Environment {
+    fn from_process(directories: [&str; 2]) -> Environment {
         Environment {
             kubeconfig: std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()),
             home: std::env::home_dir(),
@@ -72,12 +72,12 @@ impl ClusterFlags {
 
     /// Selects the cluster. Call it once per command, so that every request goes to the same cluster.
     pub fn connect(&self) -> Result<Connection> {
-        self.connect_in(&Environment::of_process([UP_DIRECTORY, SERVER_DIRECTORY]))
+        self.connect_in(&Environment::from_process([UP_DIRECTORY, SERVER_DIRECTORY]))
     }
 
     /// Like [`connect`](Self::connect), but on a machine that runs both, a server takes precedence over `trireme up`.
     pub fn connect_preferring_server(&self) -> Result<Connection> {
-        self.connect_in(&Environment::of_process([SERVER_DIRECTORY, UP_DIRECTORY]))
+        self.connect_in(&Environment::from_process([SERVER_DIRECTORY, UP_DIRECTORY]))
     }
 
     fn connect_in(&self, environment: &Environment) -> Result<Connection> {
@@ -195,10 +195,12 @@ pub struct Connection {
 impl Connection {
     fn new(access: ClusterAccess) -> Result<Connection> {
         let mut config = access.config(FIELD_MANAGER);
-        // A kubeconfig in the directory of `trireme up` may describe any cluster.
+        // A kubeconfig in the directory of `trireme up` may have been edited to point to another cluster, so compare
+        // the addresses.
         let up = up_state_for(access.cluster_file())?;
         let up = up.filter(|state| access.address() == up::kubeconfig::address(state.api_port));
-        // The load balancer is bypassed, so that commands work without it, unless the user changed the TLS settings.
+        // Connect directly to the servers of `trireme up`, so that commands work while its load balancer is down. Skip
+        // this if the user changed the kubeconfig's TLS settings.
         if let Some(state) = &up
             && access.ca_pem().is_some()
             && config.servers == [access.address()]
@@ -233,7 +235,8 @@ impl Connection {
         }
     }
 
-    /// Opens a TLS connection for HTTP/1.1 to `server`. Get the request's headers from the credentials first.
+    /// Opens a TLS connection for HTTP/1.1 to `server`. The caller must get the request's headers from the credentials
+    /// before calling this.
     pub async fn open_http1(&self, server: &str) -> Result<TlsStream<Box<dyn Stream>>> {
         let mut tls = rustls::ClientConfig::clone(&self.config.tls);
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -272,8 +275,8 @@ clusters:
         path.to_owned()
     }
 
-    fn selected(place: &ClusterFlags, environment: &Environment) -> String {
-        match place.connect_in(environment) {
+    fn selected(flags: &ClusterFlags, environment: &Environment) -> String {
+        match flags.connect_in(environment) {
             Ok(connection) => connection.config.servers.join(","),
             Err(error) => format!("{error:#}"),
         }
@@ -283,39 +286,39 @@ clusters:
     fn each_source_takes_precedence_over_the_next_and_none_falls_back() {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name);
-        let mut place = ClusterFlags::default();
+        let mut flags = ClusterFlags::default();
         let mut environment = Environment {
             kubeconfig: None,
             home: Some(path("home")),
             in_cluster: || Ok(None),
             directories: vec![path("up"), path("server")],
         };
-        assert!(selected(&place, &environment).starts_with("found no kubeconfig"));
+        assert!(selected(&flags, &environment).starts_with("found no kubeconfig"));
         write(&path("server/kubeconfig"), "server");
-        assert_eq!(selected(&place, &environment), "generated-server:1");
+        assert_eq!(selected(&flags, &environment), "generated-server:1");
 
         let default = write(&path("home/.kube/config"), "home");
-        assert_eq!(selected(&place, &environment), "home:1");
+        assert_eq!(selected(&flags, &environment), "home:1");
         std::fs::write(&default, "current-context: gone").unwrap();
-        assert!(selected(&place, &environment).contains("\"gone\" is not defined"));
+        assert!(selected(&flags, &environment).contains("\"gone\" is not defined"));
         std::fs::write(&default, "kind: Config").unwrap();
-        assert_eq!(selected(&place, &environment), "generated-server:1");
+        assert_eq!(selected(&flags, &environment), "generated-server:1");
 
         environment.kubeconfig = Some(path("listed").into());
-        assert!(selected(&place, &environment).starts_with("no file in KUBECONFIG"));
+        assert!(selected(&flags, &environment).starts_with("no file in KUBECONFIG"));
         write(&path("listed"), "listed");
-        assert_eq!(selected(&place, &environment), "listed:1");
+        assert_eq!(selected(&flags, &environment), "listed:1");
 
-        place.data = Some(path("data"));
-        assert!(selected(&place, &environment).starts_with("failed to open the cluster"));
+        flags.data = Some(path("data"));
+        assert!(selected(&flags, &environment).starts_with("failed to open the cluster"));
         write(&path("data/kubeconfig"), "data");
-        assert_eq!(selected(&place, &environment), "generated-data:1");
+        assert_eq!(selected(&flags, &environment), "generated-data:1");
 
-        place.kubeconfig = Some(path("flag"));
-        assert!(selected(&place, &environment).starts_with("failed to read kubeconfig"));
+        flags.kubeconfig = Some(path("flag"));
+        assert!(selected(&flags, &environment).starts_with("failed to read kubeconfig"));
         write(&path("flag"), "flag");
-        assert_eq!(selected(&place, &environment), "flag:1");
-        place.context = Some("trireme".to_owned());
-        assert_eq!(selected(&place, &environment), "generated-flag:1");
+        assert_eq!(selected(&flags, &environment), "flag:1");
+        flags.context = Some("trireme".to_owned());
+        assert_eq!(selected(&flags, &environment), "generated-flag:1");
     }
 }

@@ -38,7 +38,7 @@ type Body = Either<Incoming, Full<Bytes>>;
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    place: ClusterFlags,
+    cluster: ClusterFlags,
     /// Port to listen on, on 127.0.0.1 [default: a free port]
     #[arg(long)]
     port: Option<u16>,
@@ -46,7 +46,7 @@ pub struct Options {
 
 struct Relay {
     secret: String,
-    /// Tracks the cluster's members.
+    /// API client, used here to keep the list of cluster members up to date.
     client: trireme_client::Client,
     /// Index of the server that last accepted a connection.
     preferred: AtomicUsize,
@@ -54,8 +54,8 @@ struct Relay {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let connection = options.place.connect()?;
-    // A failing exec plugin is reported now, not in the browser.
+    let connection = options.cluster.connect()?;
+    // Fetch the credentials now, so that a failing exec plugin is reported in the terminal instead of the browser.
     connection.access.credentials().headers().await?;
     let client = connection.client()?;
     match client.cluster_status().await {

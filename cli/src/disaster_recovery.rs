@@ -37,15 +37,15 @@ pub fn run(options: &Options) -> Result<()> {
         }
     };
     println!(
-        "{} (members: {}) has everything up to revision {}{unapplied}",
+        "{} (members: {}) has all data up to revision {}{unapplied}",
         identity.name,
         members.join(", "),
         found.revision,
     );
     if options.force_new_cluster {
         println!(
-            "It is now the only server of its cluster: start it as before. Rejoin the other servers with empty \
-             data directories and --join; `trireme token --data {data}` prints the token."
+            "This server is now the only member of its cluster: start it as before. Rejoin the other servers with \
+             empty data directories and --join; `trireme token --data {data}` prints the token."
         );
     } else {
         println!(

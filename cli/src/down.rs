@@ -16,7 +16,7 @@ use crate::up::state::{State, lock};
 /// Grace period for servers to transfer leadership and close their store. Nodes exit without stopping their containers,
 /// which this command removes.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// Mounts can be stacked; each pass removes one layer.
+/// Maximum number of unmount passes. Mounts can be stacked, and each pass removes one layer.
 const UNMOUNT_PASSES: usize = 10;
 /// Parent of the default data directories.
 const HOME: &str = "/var/lib/trireme";
@@ -116,9 +116,9 @@ pub fn remove(data: &Path) -> Result<()> {
     if owns_network {
         record::remove(&state);
     }
-    // Unrelated files are kept, and then so is the directory.
+    // This fails, and keeps the directory, if it contains files that do not belong to the cluster.
     let _ = std::fs::remove_dir(data);
-    // `up` creates this directory, but a server or another cluster may also use it.
+    // `up` creates this directory, but a server or another cluster may also use it, so it is only removed if empty.
     let _ = std::fs::remove_dir(HOME);
     Ok(())
 }
@@ -214,7 +214,7 @@ fn terminate_all(processes: Vec<ProcessId>) {
         process.signal(nix::sys::signal::Signal::SIGTERM);
     }
     for process in &processes {
-        process.end(GRACE_PERIOD);
+        process.terminate(GRACE_PERIOD);
     }
 }
 
@@ -223,7 +223,7 @@ fn processes_in_namespace(namespace: &Path) -> Vec<ProcessId> {
     if !trireme_network::namespace::exists(namespace) {
         return Vec::new();
     }
-    let Ok(wanted) = std::fs::metadata(namespace).map(|metadata| metadata.ino()) else {
+    let Ok(inode) = std::fs::metadata(namespace).map(|metadata| metadata.ino()) else {
         return Vec::new();
     };
     let Ok(entries) = std::fs::read_dir("/proc") else {
@@ -234,7 +234,7 @@ fn processes_in_namespace(namespace: &Path) -> Vec<ProcessId> {
         .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
         .filter(|pid| {
             std::fs::metadata(format!("/proc/{pid}/ns/net"))
-                .is_ok_and(|metadata| metadata.ino() == wanted)
+                .is_ok_and(|metadata| metadata.ino() == inode)
         })
         .filter_map(ProcessId::of)
         .collect()
@@ -252,11 +252,11 @@ pub fn unmount(directory: &Path) -> Result<()> {
             let _ = umount2(point.as_path(), MntFlags::MNT_DETACH);
         }
     }
-    let left = mounts_in(directory)?;
-    if let Some(point) = left.first() {
+    let remaining = mounts_in(directory)?;
+    if let Some(point) = remaining.first() {
         bail!(
             "failed to remove {} mounts below {}, including {}; check whether a process is using them",
-            left.len(),
+            remaining.len(),
             directory.display(),
             point.display()
         );

@@ -59,23 +59,24 @@ const EXAMPLES: &[Example] = &[
 
 /// Adds the examples to every subcommand of `program`. A command that only groups subcommands shows theirs.
 pub fn attach(program: Command) -> Command {
-    program.mut_subcommands(|command| attach_below("", command))
+    program.mut_subcommands(|command| attach_recursively("", command))
 }
 
-fn attach_below(parent: &str, command: Command) -> Command {
+fn attach_recursively(parent: &str, command: Command) -> Command {
     let path = format!("{parent} {}", command.get_name());
     let path = path.trim_start();
     let examples: Vec<String> = EXAMPLES
         .iter()
-        .filter(|(own, ..)| {
-            own.strip_prefix(path)
+        .filter(|(example_path, ..)| {
+            example_path
+                .strip_prefix(path)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
         })
         .map(|example| format!("  # {}\n  {}", example.1, command_line(example)))
         .collect();
     command
         .after_help(format!("Examples:\n{}", examples.join("\n\n")))
-        .mut_subcommands(|child| attach_below(path, child))
+        .mut_subcommands(|child| attach_recursively(path, child))
 }
 
 fn command_line((path, _, arguments): &Example) -> String {

@@ -19,7 +19,7 @@ use crate::output::Format;
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct Options {
     #[command(flatten)]
-    place: ClusterFlags,
+    cluster: ClusterFlags,
     /// Pod to explain: why it was scheduled to its node, or why it is pending
     #[arg(
         value_name = "pod/NAME",
@@ -47,7 +47,7 @@ enum Command {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let connection = options.place.connect()?;
+    let connection = options.cluster.connect()?;
     let namespace = &connection.namespace(options.namespace.as_deref());
     let output = options.output;
     if let Some(Command::Route(route)) = options.command {

@@ -84,7 +84,8 @@ enum Command {
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!(
-            "managing images requires root, because their files belong to many users: run `sudo trireme image`"
+            "managing images requires root, because the files in an image have many different owners: run `sudo \
+             trireme image`"
         );
     }
     let stores = LocalStores::find(&options.home).await?;

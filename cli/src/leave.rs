@@ -146,7 +146,8 @@ fn remove_state(data: &Path) -> Result<()> {
         let _ = std::fs::remove_dir(driver);
     }
     let _ = std::fs::remove_dir(plugins);
-    // Every `trireme image` command creates this store; it has an index only once it has had an image.
+    // Every `trireme image` command creates this store. If it has no index, it never contained an image and can be
+    // deleted.
     if !data.join("built/images.json").exists() {
         crate::image::remove_store(&data.join("built"))?;
     }
@@ -195,15 +196,15 @@ fn describe_kept(data: &Path) -> Result<String> {
     if !volumes.is_empty() {
         others.retain(|path| !path.ends_with(VOLUMES));
         text += &format!(
-            "kept volume data, which its claims use again if the node rejoins under the same name:\n{}\
-             to delete it: trireme leave --data {} --delete-volumes\n",
+            "kept volume data, which the PersistentVolumeClaims use again if the node rejoins under the same \
+             name:\n{}to delete it: trireme leave --data {} --delete-volumes\n",
             lines(&volumes),
             data.display()
         );
     }
     if !others.is_empty() {
         text += &format!(
-            "kept files that the node cannot recreate; delete them yourself if they are no longer needed:\n{}",
+            "kept these files, which the node cannot recreate; delete them yourself if they are no longer needed:\n{}",
             lines(&others)
         );
     }

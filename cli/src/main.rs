@@ -69,7 +69,7 @@ enum Command {
     Leave(leave::Options),
     /// Run a multi-node cluster on this machine
     Up(up::Options),
-    /// Stop a cluster of `trireme up` and delete all its data
+    /// Stop a cluster that `trireme up` started and delete all its data
     Down(down::Options),
     /// Show the status of servers, nodes and workloads
     Status(status::Options),
@@ -135,8 +135,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Number of glibc malloc arenas. The default is eight per core, and each arena retains its peak memory, whereas few
-/// threads allocate concurrently here.
+/// Number of glibc malloc arenas. The default of eight per core wastes memory: each arena retains its peak size, and
+/// few threads in this process allocate concurrently.
 const ALLOCATOR_ARENAS: i32 = 2;
 /// `M_MMAP_THRESHOLD`: larger allocations are returned to the kernel when freed. By default, glibc raises the threshold
 /// up to 32 MiB and leaves holes of that size between long-lived allocations.

@@ -9,7 +9,7 @@ use crate::output::Format;
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    place: ClusterFlags,
+    cluster: ClusterFlags,
     #[command(subcommand)]
     command: Command,
 }
@@ -30,7 +30,7 @@ enum Command {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let client = options.place.client()?;
+    let client = options.cluster.client()?;
     let status = client.cluster_status().await?;
     let members: Vec<_> = status
         .servers

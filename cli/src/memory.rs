@@ -8,8 +8,8 @@ use std::time::Duration;
 /// Interval at which an agent releases memory that was only needed at startup or during a burst. A release takes about
 /// a millisecond.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
-/// Release interval of a server after the first release. It is long because a server immediately needs most of its code
-/// pages again, and the store stalls meanwhile.
+/// Interval between memory releases on a server, after the first one. It is long because a server immediately faults
+/// most of its code pages back in, and the store stalls meanwhile.
 const SERVER_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
 
 pub async fn release_periodically() {

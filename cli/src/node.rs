@@ -131,13 +131,13 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             options.data.display()
         );
     };
-    let known: Option<Joined> = directory
+    let saved: Option<Joined> = directory
         .read("node.json")?
         .map(|text| {
             serde_json::from_str(&text).context("failed to parse node.json in the data directory")
         })
         .transpose()?;
-    let joined = match known {
+    let joined = match saved {
         Some(mut joined) => {
             if options
                 .name
@@ -255,18 +255,18 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
 fn keep_servers_saved(
     directory: &Directory,
     joined: &Joined,
-    known: watch::Receiver<KnownServers>,
+    saved: watch::Receiver<KnownServers>,
 ) -> AbortOnDropHandle<()> {
     let (directory, joined) = (directory.clone(), joined.clone());
-    let save = move |known: &KnownServers| {
+    let save = move |saved: &KnownServers| {
         let mut joined = joined.clone();
-        joined.servers.update(known);
+        joined.servers.update(saved);
         tracing::info!(servers = %joined.servers.servers.join(","), "updated the server list");
         let text = serde_json::to_string_pretty(&joined)?;
         let written = directory.write("node.json", &text);
         written.map_err(std::io::Error::other)
     };
-    AbortOnDropHandle::new(tokio::spawn(persist_servers(known, save)))
+    AbortOnDropHandle::new(tokio::spawn(persist_servers(saved, save)))
 }
 
 /// Returns the name of the node whose data directory is `data`, if there is one.
@@ -284,8 +284,8 @@ pub fn name_in(data: &std::path::Path) -> Result<Option<String>> {
 }
 
 /// Splits `--address` into the primary and secondary address: at most one per IP family.
-fn addresses(given: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
-    match given {
+fn addresses(input: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
+    match input {
         [] => Ok((None, None)),
         [address] => Ok((Some(*address), None)),
         [address, secondary] if address.is_ipv4() != secondary.is_ipv4() => {
@@ -301,22 +301,22 @@ fn addresses(given: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
 fn check_address(address: IpAddr) -> Result<()> {
     let interfaces =
         nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;
-    let own = interfaces.filter_map(|interface| match address {
+    let local = interfaces.filter_map(|interface| match address {
         IpAddr::V4(_) => Some(interface.address?.as_sockaddr_in()?.ip().into()),
         IpAddr::V6(_) => {
-            let own = interface.address?.as_sockaddr_in6()?.ip();
+            let local = interface.address?.as_sockaddr_in6()?.ip();
             // A link-local address is unreachable without an interface name.
-            (!own.is_unicast_link_local()).then_some(own.into())
+            (!local.is_unicast_link_local()).then_some(local.into())
         }
     });
-    let own: Vec<IpAddr> = own.filter(|it: &IpAddr| !it.is_loopback()).collect();
-    if own.contains(&address) {
+    let local: Vec<IpAddr> = local.filter(|it: &IpAddr| !it.is_loopback()).collect();
+    if local.contains(&address) {
         return Ok(());
     }
-    let own: Vec<String> = own.iter().map(IpAddr::to_string).collect();
+    let local: Vec<String> = local.iter().map(IpAddr::to_string).collect();
     bail!(
         "--address {address} is not one of this machine's addresses ({})",
-        own.join(", ")
+        local.join(", ")
     )
 }
 
@@ -356,13 +356,13 @@ async fn join(
         backoff = (backoff * 2).min(MAX_BACKOFF);
     };
     let members = reply.servers.into_iter().map(|server| server.api_address);
-    let mut known = KnownServers::configured(servers);
-    known.add_members(&members.collect::<Vec<_>>());
+    let mut saved = KnownServers::configured(servers);
+    saved.add_members(&members.collect::<Vec<_>>());
     let mut all = SavedServers {
         servers: servers.to_vec(),
         members: Vec::new(),
     };
-    all.update(&known);
+    all.update(&saved);
     directory.write("tls/ca.pem", &reply.ca_pem)?;
     directory.write_credential(
         "node",
@@ -391,21 +391,21 @@ mod tests {
 
     #[test]
     fn node_has_at_most_one_address_per_ip_family() {
-        let given = |text: &str| -> Vec<IpAddr> {
+        let input = |text: &str| -> Vec<IpAddr> {
             let parts = text.split(',').filter(|part| !part.is_empty());
             parts.map(|part| part.parse().unwrap()).collect()
         };
         let (ipv4, ipv6): (IpAddr, IpAddr) =
             ("10.0.0.5".parse().unwrap(), "fd00::5".parse().unwrap());
-        assert_eq!(addresses(&given("")).unwrap(), (None, None));
-        assert_eq!(addresses(&given("10.0.0.5")).unwrap(), (Some(ipv4), None));
+        assert_eq!(addresses(&input("")).unwrap(), (None, None));
+        assert_eq!(addresses(&input("10.0.0.5")).unwrap(), (Some(ipv4), None));
         assert_eq!(
-            addresses(&given("10.0.0.5,fd00::5")).unwrap(),
+            addresses(&input("10.0.0.5,fd00::5")).unwrap(),
             (Some(ipv4), Some(ipv6))
         );
-        assert_eq!(addresses(&given("fd00::5")).unwrap(), (Some(ipv6), None));
+        assert_eq!(addresses(&input("fd00::5")).unwrap(), (Some(ipv6), None));
         assert_eq!(
-            addresses(&given("fd00::5,10.0.0.5")).unwrap(),
+            addresses(&input("fd00::5,10.0.0.5")).unwrap(),
             (Some(ipv6), Some(ipv4))
         );
         for invalid in [
@@ -413,7 +413,7 @@ mod tests {
             "10.0.0.5,10.0.0.6",
             "10.0.0.5,fd00::5,fd00::6",
         ] {
-            assert!(addresses(&given(invalid)).is_err(), "{invalid}");
+            assert!(addresses(&input(invalid)).is_err(), "{invalid}");
         }
     }
 

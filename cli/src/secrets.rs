@@ -28,14 +28,14 @@ enum Command {
         #[arg(long, short, value_enum, default_value_t = Format::Text)]
         output: Format,
         #[command(flatten)]
-        place: ClusterFlags,
+        cluster: ClusterFlags,
     },
     /// Create a new encryption key and re-encrypt all Secrets. If interrupted, the servers finish in the background
     Rotate {
         #[command(flatten)]
-        place: ClusterFlags,
+        cluster: ClusterFlags,
     },
-    /// Print the key for restoring backups that were saved without it; run this on a server
+    /// Print the encryption key that is needed to restore a backup saved with --without-key; run this on a server
     Key {
         /// Data directory of the server
         #[arg(long, default_value = "/var/lib/trireme/server")]
@@ -48,8 +48,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn run(options: Options) -> Result<()> {
     match options.command {
-        Command::Status { output, place } => {
-            let reply = place
+        Command::Status { output, cluster } => {
+            let reply = cluster
                 .client()?
                 .secrets()
                 .await
@@ -60,7 +60,7 @@ pub async fn run(options: Options) -> Result<()> {
             }
             Ok(())
         }
-        Command::Rotate { place } => rotate(&place.client()?).await,
+        Command::Rotate { cluster } => rotate(&cluster.client()?).await,
         Command::Key { data } => key(&data),
     }
 }
@@ -97,7 +97,7 @@ async fn rotate(client: &Client) -> Result<()> {
     }
 }
 
-/// Explains the `UNIMPLEMENTED` error of a server that runs the first release.
+/// Converts `UNIMPLEMENTED`, which a server of the first release returns, into an error that asks for an upgrade.
 fn explain_unimplemented(error: Error) -> anyhow::Error {
     match error {
         Error::Protocol { code, .. } if code as i32 == crate::backup::UNIMPLEMENTED => {

@@ -69,7 +69,7 @@ pub struct Options {
     /// Until then, servers can be rolled back
     #[arg(long, alias = "raise-seconds", value_name = "SECONDS", env = "TRIREME_RAISE_SECONDS", default_value_t = Timing::default().finalize_ms / 1000)]
     upgrade_finalize_seconds: u64,
-    /// Lifetime of the certificates that this server issues; each is renewed after two thirds of it
+    /// Lifetime of the certificates that this server issues; each is renewed after two thirds of its lifetime
     #[arg(long, alias = "certificate-seconds", value_name = "SECONDS", env = "TRIREME_CERTIFICATE_SECONDS", default_value_t = CERTIFICATE_LIFETIME.as_secs(), value_parser = clap::value_parser!(u64).range(15..))]
     certificate_ttl_seconds: u64,
     /// Local directory for scheduled backups; each server writes its own. URLs are not supported
@@ -148,7 +148,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             without_key: options.backup_without_key,
         }),
         authentication: options.authentication_config,
-        audit: options.audit.read(),
+        audit: options.audit.into_options(),
         version: crate::version::semver(),
     };
     trireme_server::run(options, notify::ready(), shutdown).await

@@ -34,7 +34,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    place: ClusterFlags,
+    cluster: ClusterFlags,
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
@@ -98,7 +98,7 @@ pub struct Workload {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let connection = options.place.connect()?;
+    let connection = options.cluster.connect()?;
     let status = collect_status(&connection.client()?, connection.up.as_ref()).await?;
     match options.output {
         Format::Json => println!("{}", serde_json::to_string_pretty(&status)?),
@@ -237,9 +237,9 @@ async fn workloads(client: &Client, forbidden: &mut Vec<String>) -> Result<Vec<W
         kinds::REPLICATION_CONTROLLER,
     ] {
         let listed = list(client, kind, forbidden).await?;
-        // Objects with a controller are represented by that controller.
-        let own = listed.iter().filter(|it| meta::controller_of(it).is_none());
-        workloads.extend(own.map(|object| workload(kind, object)));
+        // Skip objects that have a controller, such as a Deployment's ReplicaSets: the controller is listed instead.
+        let top_level = listed.iter().filter(|it| meta::controller_of(it).is_none());
+        workloads.extend(top_level.map(|object| workload(kind, object)));
     }
     Ok(workloads)
 }
@@ -309,7 +309,7 @@ pub fn text(status: &Status) -> String {
         .iter()
         .map(|server| {
             // Show a dash for an unreachable server, because zeros would look like real values.
-            let known = |value: u64| {
+            let if_reachable = |value: u64| {
                 server
                     .pid
                     .map_or_else(|| "-".to_owned(), |_| value.to_string())
@@ -319,9 +319,9 @@ pub fn text(status: &Status) -> String {
                 server.address.clone(),
                 pid(server.pid),
                 server.role.clone(),
-                known(server.term),
-                known(server.applied_index),
-                known(server.lag),
+                if_reachable(server.term),
+                if_reachable(server.applied_index),
+                if_reachable(server.lag),
                 if server.healthy {
                     "healthy".to_owned()
                 } else {

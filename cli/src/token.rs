@@ -17,7 +17,7 @@ use crate::up::state::State;
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    place: ClusterFlags,
+    cluster: ClusterFlags,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -56,17 +56,17 @@ enum Role {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let place = options.place;
+    let cluster = options.cluster;
     let Some(command) = options.command else {
-        if place.kubeconfig.is_some() || place.context.is_some() {
+        if cluster.kubeconfig.is_some() || cluster.context.is_some() {
             bail!(
                 "`trireme token` prints the token of the server on this machine and takes neither --kubeconfig nor \
                  --context; use `trireme token create` for another cluster"
             );
         }
-        return print(place.data.unwrap_or_else(|| SERVER_DIRECTORY.into()));
+        return print(cluster.data.unwrap_or_else(|| SERVER_DIRECTORY.into()));
     };
-    let connection = place.connect_preferring_server()?;
+    let connection = cluster.connect_preferring_server()?;
     let client = connection.client()?;
     match command {
         Command::Create { role, hours } => {
@@ -80,11 +80,16 @@ pub async fn run(options: Options) -> Result<()> {
                 }
             }
             let new_token = token::generate(certificate_sha256(&connection.ca_pem().await?)?);
-            let terms = TokenRestrictions {
+            let restrictions = TokenRestrictions {
                 nodes_only: role == Role::Node,
                 expires_at: Some(Timestamp::now() + SignedDuration::from_hours(hours.into())),
             };
-            let mut object = token::object("", &new_token, &terms, "made by trireme token create");
+            let mut object = token::object(
+                "",
+                &new_token,
+                &restrictions,
+                "made by trireme token create",
+            );
             object["metadata"] =
                 serde_json::json!({"generateName": "join-token-", "namespace": NAMESPACE});
             client.create(kinds::SECRET, NAMESPACE, &object).await?;
@@ -142,17 +147,17 @@ async fn revoke(client: &Client, name: &str) -> Result<()> {
 }
 
 fn row(token: &Value) -> Vec<String> {
-    let terms = TokenRestrictions::of(token);
+    let restrictions = TokenRestrictions::of(token);
     vec![
         meta::name(token).to_owned(),
-        match terms.nodes_only {
+        match restrictions.nodes_only {
             true => "nodes",
             false => "servers and nodes",
         }
         .to_owned(),
-        match terms.expires_at {
-            Some(ends) if ends <= Timestamp::now() => "has ended".to_owned(),
-            Some(ends) => ends.strftime("%Y-%m-%d %H:%M UTC").to_string(),
+        match restrictions.expires_at {
+            Some(expiry) if expiry <= Timestamp::now() => "has ended".to_owned(),
+            Some(expiry) => expiry.strftime("%Y-%m-%d %H:%M UTC").to_string(),
             None => "when it is revoked".to_owned(),
         },
     ]

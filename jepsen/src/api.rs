@@ -156,17 +156,18 @@ impl Client {
         ready
             .map_err(|_| not_sent(&"timed out waiting for the connection to become ready"))?
             .map_err(|error| not_sent(&error))?;
-        let answer = tokio::time::timeout(REQUEST_TIMEOUT, connection.send_request(request)).await;
-        let answer = answer
+        let response =
+            tokio::time::timeout(REQUEST_TIMEOUT, connection.send_request(request)).await;
+        let response = response
             .map_err(|_| {
                 RequestError::Unknown(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))
             })?
             .map_err(|error| RequestError::Unknown(error.to_string()))?;
-        if let (Some(credentials), StatusCode::UNAUTHORIZED) = (credentials, answer.status()) {
+        if let (Some(credentials), StatusCode::UNAUTHORIZED) = (credentials, response.status()) {
             credentials.invalidate();
         }
         self.connection = Some(connection);
-        Ok(answer)
+        Ok(response)
     }
 
     /// Sends a request and reads the complete response.
@@ -214,11 +215,11 @@ impl Client {
     pub async fn ensure(&mut self, collection: &str, object: &Value) -> Result<()> {
         for _ in 0..MAX_ATTEMPTS {
             match self.post(collection, object).await {
-                Ok(answer) if answer.is_ok() || answer.code == 409 => return Ok(()),
-                Ok(answer) if answer.code < 500 => {
+                Ok(response) if response.is_ok() || response.code == 409 => return Ok(()),
+                Ok(response) if response.code < 500 => {
                     anyhow::bail!(
                         "failed to create {object} in {collection}: {}",
-                        answer.error_message()
+                        response.error_message()
                     )
                 }
                 _ => tokio::time::sleep(RETRY_INTERVAL).await,

@@ -1,7 +1,8 @@
-//! Kubeconfig settings of a [`Server`] that its TLS configuration cannot carry: request headers and the TLS server name.
+//! Kubeconfig settings of a [`Server`] that its TLS configuration cannot carry: request headers and the TLS server
+//! name.
 //!
-//! Other crates construct `Server` literally, so it cannot gain a field. The settings are kept in a side table instead,
-//! keyed by the `Arc` of the TLS configuration, which all clones of a `Server` share.
+//! Other crates construct `Server` with a struct literal, so a new field would break them. The settings are kept in a
+//! side table instead, keyed by the `Arc` of the TLS configuration, which all clones of a `Server` share.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
@@ -17,7 +18,7 @@ static REGISTERED: Mutex<Vec<(Weak<ClientConfig>, Authentication)>> = Mutex::new
 #[derive(Clone)]
 pub(crate) struct Authentication {
     pub credentials: Arc<Credentials>,
-    /// `None` verifies the server by its IP address.
+    /// TLS server name. If `None`, the server certificate is verified against the server's IP address.
     pub server_name: Option<ServerName<'static>>,
 }
 

@@ -113,9 +113,9 @@ pub fn targets(kubeconfig: &Path, addresses: &[String], _scratch: &Path) -> Resu
 /// Returns the servers at `addresses` with the credentials in `access`. Use it instead of [`targets`] to select another
 /// kubeconfig context.
 pub fn targets_of(access: &ClusterAccess, addresses: &[String]) -> Result<Vec<Server>> {
-    let named = [access.address().to_owned()];
+    let default_addresses = [access.address().to_owned()];
     let addresses = if addresses.is_empty() {
-        &named
+        &default_addresses
     } else {
         addresses
     };

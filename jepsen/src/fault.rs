@@ -39,14 +39,14 @@ impl ActiveFault {
 }
 
 /// Injects a fault. Prints the reason and returns `None` if the host lacks a prerequisite.
-type Begin = fn(&Machines, &mut ChaCha8Rng) -> Result<Option<ActiveFault>>;
+type InjectFn = fn(&Machines, &mut ChaCha8Rng) -> Result<Option<ActiveFault>>;
 
 pub struct Fault {
     pub name: &'static str,
     pub about: &'static str,
     /// True if a quorum survives the fault, so that the cluster must remain available.
     pub is_survived: bool,
-    pub begin: Begin,
+    pub begin: InjectFn,
     pub lasts: Duration,
 }
 
@@ -182,7 +182,12 @@ impl Fault {
     }
 }
 
-const fn fault(name: &'static str, about: &'static str, is_survived: bool, begin: Begin) -> Fault {
+const fn fault(
+    name: &'static str,
+    about: &'static str,
+    is_survived: bool,
+    begin: InjectFn,
+) -> Fault {
     Fault {
         name,
         about,
@@ -216,3 +221,7 @@ fn leader(machines: &Machines) -> Result<String> {
 
 #[deprecated(since = "0.2.0", note = "renamed to `ActiveFault`")]
 pub type Ongoing = ActiveFault;
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `InjectFn`")]
+pub use self::InjectFn as Begin;

@@ -155,8 +155,8 @@ fn faults(names: &[String]) -> Result<Vec<&'static Fault>> {
             "unknown fault {name}; run `jepsen list` to see the available faults"
         );
     }
-    let is_wanted = |fault: &&Fault| names.is_empty() || names.iter().any(|n| n == fault.name);
-    Ok(fault::ALL.iter().filter(is_wanted).collect())
+    let is_selected = |fault: &&Fault| names.is_empty() || names.iter().any(|n| n == fault.name);
+    Ok(fault::ALL.iter().filter(is_selected).collect())
 }
 
 /// Ensures that a `trireme` binary is available. If there is none next to this executable, builds a release binary and

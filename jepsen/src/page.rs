@@ -98,15 +98,15 @@ fn chart(events: &[Event]) -> String {
     svg
 }
 
-fn section(tried: &WorkloadResult) -> String {
+fn section(result: &WorkloadResult) -> String {
     let mut text = format!(
         "<h2>{}</h2><p>{}</p>",
-        tried.workload,
-        verdict(&tried.verdict)
+        result.workload,
+        verdict(&result.verdict)
     );
-    if !tried.events.is_empty() {
-        text.push_str(&chart(&tried.events));
-        let name = tried.workload;
+    if !result.events.is_empty() {
+        text.push_str(&chart(&result.events));
+        let name = result.workload;
         text.push_str(&format!(
             "<p><a href={name}.json>{name}.json</a> <a href={name}.edn>{name}.edn</a></p>"
         ));
@@ -127,13 +127,17 @@ pub fn write_round(output: &Path, number: usize, round: &Round) -> Result<String
         let path = folder.join(file);
         std::fs::write(&path, text).with_context(|| format!("failed to write {}", path.display()))
     };
-    for tried in round.tried.iter().filter(|tried| !tried.events.is_empty()) {
-        let name = tried.workload;
+    for result in round
+        .tried
+        .iter()
+        .filter(|result| !result.events.is_empty())
+    {
+        let name = result.workload;
         write(
             &format!("{name}.json"),
-            &history::to_json_lines(&tried.events)?,
+            &history::to_json_lines(&result.events)?,
         )?;
-        write(&format!("{name}.edn"), &history::to_edn(&tried.events))?;
+        write(&format!("{name}.edn"), &history::to_edn(&result.events))?;
     }
     let legend = "<p>Each point is an operation, plotted by start time and latency. Green: succeeded. Orange: failed. Red: \
          unknown outcome. The shaded area is the fault window.</p>";
@@ -161,8 +165,8 @@ pub fn write_logs(folder: &Path, logs: &Path) -> Result<()> {
             let mut log = File::open(&path)?;
             let length = log.metadata()?.len();
             log.seek(SeekFrom::Start(length.saturating_sub(MAX_LOG_BYTES)))?;
-            let mut kept = File::create(to.join(path.file_name().unwrap_or_default()))?;
-            std::io::copy(&mut log, &mut kept).map(drop)
+            let mut destination = File::create(to.join(path.file_name().unwrap_or_default()))?;
+            std::io::copy(&mut log, &mut destination).map(drop)
         };
         copy().with_context(|| format!("failed to copy {}", path.display()))?;
     }
@@ -183,7 +187,7 @@ pub fn write_index(output: &Path, rounds: &[(String, String)]) -> Result<()> {
 
 /// Renders a round's table rows for the index page.
 pub fn rows(folder: &str, round: &Round) -> String {
-    let rows = round.tried.iter().enumerate().map(|(index, tried)| {
+    let rows = round.tried.iter().enumerate().map(|(index, result)| {
         let fault = if index == 0 {
             let what = escape(&round.what);
             format!("<a href={folder}/index.html>{}</a> {what}", round.fault)
@@ -192,8 +196,8 @@ pub fn rows(folder: &str, round: &Round) -> String {
         };
         format!(
             "<tr><td>{fault}<td>{}<td>{}</tr>",
-            tried.workload,
-            verdict(&tried.verdict)
+            result.workload,
+            verdict(&result.verdict)
         )
     });
     rows.collect()
@@ -215,7 +219,7 @@ mod tests {
         process.ok("write", "x", json!(1));
         process.invoke("write", "x", json!(2));
         process.info("write", "x", json!(2), "no answer".into());
-        let tried = WorkloadResult {
+        let result = WorkloadResult {
             workload: "register",
             verdict: Verdict::Invalid("1 < 2 & so on".into()),
             events: recorder.events(),
@@ -223,7 +227,7 @@ mod tests {
         let round = Round {
             fault: "kill-leader",
             what: "server-1".into(),
-            tried: vec![tried],
+            tried: vec![result],
         };
         let folder = tempfile::tempdir().unwrap();
         let name = write_round(folder.path(), 7, &round).unwrap();

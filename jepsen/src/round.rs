@@ -97,7 +97,7 @@ pub fn run(
             .with_context(|| format!("failed to prepare workload {}", workload.name()))?;
         prepared.push((workload, namespace));
     }
-    let seat = |number: usize, namespace: &str, recorder: &Recorder, seed: u64| {
+    let worker = |number: usize, namespace: &str, recorder: &Recorder, seed: u64| {
         let server = &servers[number % servers.len()];
         Worker {
             number,
@@ -115,9 +115,9 @@ pub fn run(
     for (workload, namespace) in prepared {
         let (recorder, mut clients) = (Recorder::default(), JoinSet::new());
         for number in 0..workload.clients() {
-            let seat = seat(number, &namespace, &recorder, random.random());
+            let worker = worker(number, &namespace, &recorder, random.random());
             let workload = workload.clone();
-            clients.spawn_on(async move { workload.work(seat).await }, runtime.handle());
+            clients.spawn_on(async move { workload.work(worker).await }, runtime.handle());
         }
         running.push((workload, namespace, recorder, clients));
     }
@@ -130,12 +130,12 @@ pub fn run(
             recorder.fault(f, value);
         }
     };
-    let done = meanwhile(&record);
+    let outcome = meanwhile(&record);
     ended.cancel();
 
     let mut tried = Vec::new();
     for (workload, namespace, recorder, mut clients) in running {
-        let last = seat(0, &namespace, &recorder, random.random());
+        let last = worker(0, &namespace, &recorder, random.random());
         let working = workload.clone();
         let panicked = runtime.block_on(async {
             let mut panicked = false;
@@ -162,7 +162,7 @@ pub fn run(
             events,
         });
     }
-    Ok((done?, tried))
+    Ok((outcome?, tried))
 }
 
 /// Runs workloads on a local cluster while injecting `fault`. Returns `None` if the fault is unsupported on this host.
@@ -184,14 +184,14 @@ pub fn with_fault(
     let (what, mut tried) = run(runtime, &servers, workloads, seed, true, |record| {
         interrupted.sleep(WARMUP);
         record("begin", fault.name);
-        let Some(ongoing) = (fault.begin)(machines, &mut random)? else {
+        let Some(active_fault) = (fault.begin)(machines, &mut random)? else {
             was_injected = false;
             return Ok(String::new());
         };
-        let what = ongoing.what.clone();
+        let what = active_fault.what.clone();
         record(fault.name, &what);
         interrupted.sleep(fault.lasts);
-        ongoing.heal(machines)?;
+        active_fault.heal(machines)?;
         record("heal", fault.name);
         recovery = Some(check_recovery(runtime, &servers));
         interrupted.sleep(COOLDOWN);
@@ -264,12 +264,12 @@ fn check_availability(events: &[Event]) -> Verdict {
     let (Some(begin), Some(heal)) = (fault("begin"), fault("heal")) else {
         return Verdict::Unknown("the history has no fault events".into());
     };
-    let done = events.iter().filter(|event| {
+    let outcome = events.iter().filter(|event| {
         let during = (begin..heal).contains(&event.time_ns);
         during && event.kind == Type::Ok && event.f == "write"
     });
     let (mut longest, mut last) = (0, begin);
-    for time in done.map(|event| event.time_ns).chain([heal]) {
+    for time in outcome.map(|event| event.time_ns).chain([heal]) {
         longest = longest.max(time - last);
         last = time;
     }

@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 use crate::api::{Client, Server};
 use crate::history::{Event, Process, Recorder};
 
-/// Mean pause between a client's operations. It yields about 100 operations per second and leaves CPU for the cluster
-/// on a small host.
+/// Mean pause between a client's operations. With five clients, a workload runs about 100 operations per second, which
+/// leaves CPU for the cluster on a small host.
 const MEAN_PAUSE: Duration = Duration::from_millis(40);
 
 #[derive(Clone, Debug, PartialEq, Eq)]

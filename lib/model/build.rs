@@ -14,13 +14,14 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 /// The Kubernetes version that the workspace manifest selects in k8s-openapi.
 const KUBERNETES_VERSION: &str = "v1_36";
 
-/// Tables of the API's types. Types that they reference are included transitively.
+/// Files that list the API types to extract. Types that they reference are included transitively.
 const TYPES: [&str; 3] = [
     "src/schema/types.txt",
     "src/schema/apiextensions.txt",
     "src/schema/apiregistration.txt",
 ];
-/// The only type without an entry in those tables, because a patch body has no fixed structure.
+/// The `Patch` type. It is the only API type without an entry in [`TYPES`], because a patch body has no fixed
+/// structure.
 const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
 
 fn main() -> Outcome<()> {
@@ -180,18 +181,18 @@ impl<'a> Schema<'a, '_> {
     fn members(
         &mut self,
         end: char,
-        one: impl Fn(&mut Self) -> Outcome<String>,
+        parse_member: impl Fn(&mut Self) -> Outcome<String>,
     ) -> Outcome<String> {
-        let begin = &self.rest[..1];
-        self.expect_token(begin)?;
+        let opening = &self.rest[..1];
+        self.expect_token(opening)?;
         let mut members = Vec::new();
         loop {
             self.rest = self.rest.trim_start();
             if let Some(rest) = self.rest.strip_prefix(end) {
                 self.rest = rest;
-                return Ok(format!("{begin}{}{end}", members.join(",")));
+                return Ok(format!("{opening}{}{end}", members.join(",")));
             }
-            members.push(one(self)?);
+            members.push(parse_member(self)?);
             self.rest = self.rest.trim_start();
             self.rest = self.rest.strip_prefix(',').unwrap_or(self.rest);
         }

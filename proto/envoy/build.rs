@@ -69,15 +69,17 @@ impl<'a> Table<'a> {
                 (None, None) => return Err(format!("invalid line: {line}").into()),
             }
         }
-        let named = |kind| {
-            let of_kind = definitions.iter().filter(|each| each.kind == kind);
+        let names_of_kind = |kind| {
+            let of_kind = definitions
+                .iter()
+                .filter(|definition| definition.kind == kind);
             of_kind
-                .map(|each| format!(".{}.{}", each.package, each.name))
+                .map(|definition| format!(".{}.{}", definition.package, definition.name))
                 .collect()
         };
         Ok(Table {
-            messages: named("message"),
-            enums: named("enum"),
+            messages: names_of_kind("message"),
+            enums: names_of_kind("enum"),
             definitions,
         })
     }
@@ -85,23 +87,23 @@ impl<'a> Table<'a> {
     /// Builds one file descriptor per package, each importing all the others.
     fn descriptors(&self) -> BuildResult<FileDescriptorSet> {
         let mut files: BTreeMap<&str, FileDescriptorProto> = BTreeMap::new();
-        for each in &self.definitions {
+        for definition in &self.definitions {
             let file = files
-                .entry(each.package)
+                .entry(definition.package)
                 .or_insert_with(|| FileDescriptorProto {
-                    name: Some(format!("{}.proto", each.package)),
-                    package: Some(each.package.to_owned()),
+                    name: Some(format!("{}.proto", definition.package)),
+                    package: Some(definition.package.to_owned()),
                     syntax: Some("proto3".to_owned()),
                     ..Default::default()
                 });
-            let outer = each.name.rsplit_once('.').map(|(outer, _)| outer);
+            let outer = definition.name.rsplit_once('.').map(|(outer, _)| outer);
             let parent = outer.map(|outer| find_message(&mut file.message_type, outer));
-            match (each.kind, parent.transpose()?) {
-                ("service", _) => file.service.push(service(each)?),
-                ("enum", None) => file.enum_type.push(enumeration(each)?),
-                ("enum", Some(parent)) => parent.enum_type.push(enumeration(each)?),
-                (_, None) => file.message_type.push(self.message(each)?),
-                (_, Some(parent)) => parent.nested_type.push(self.message(each)?),
+            match (definition.kind, parent.transpose()?) {
+                ("service", _) => file.service.push(service(definition)?),
+                ("enum", None) => file.enum_type.push(enumeration(definition)?),
+                ("enum", Some(parent)) => parent.enum_type.push(enumeration(definition)?),
+                (_, None) => file.message_type.push(self.message(definition)?),
+                (_, Some(parent)) => parent.nested_type.push(self.message(definition)?),
             }
         }
         let names: Vec<String> = files
@@ -116,38 +118,38 @@ impl<'a> Table<'a> {
         Ok(FileDescriptorSet { file })
     }
 
-    fn message(&self, each: &Definition) -> BuildResult<DescriptorProto> {
+    fn message(&self, definition: &Definition) -> BuildResult<DescriptorProto> {
         let mut message = DescriptorProto {
-            name: Some(last_segment(each.name).to_owned()),
+            name: Some(last_segment(definition.name).to_owned()),
             ..Default::default()
         };
-        for line in &each.lines {
+        for line in &definition.lines {
             let words: Vec<&str> = line.split(' ').collect();
-            let &[number, name, written, ref marks @ ..] = words.as_slice() else {
-                return Err(format!("{}: invalid field: {line}", each.name).into());
+            let &[number, name, type_spec, ref modifiers @ ..] = words.as_slice() else {
+                return Err(format!("{}: invalid field: {line}", definition.name).into());
             };
-            let (label, kind) = match (written.strip_prefix("[]"), written.strip_prefix("{}")) {
+            let (label, kind) = match (type_spec.strip_prefix("[]"), type_spec.strip_prefix("{}")) {
                 (Some(kind), _) | (_, Some(kind)) => (Label::Repeated, kind),
-                _ => (Label::Optional, written),
+                _ => (Label::Optional, type_spec),
             };
-            let mut field = self.field(each.package, name, number.parse()?, kind);
+            let mut field = self.field(definition.package, name, number.parse()?, kind);
             field.set_label(label);
-            if written.starts_with("{}") {
+            if type_spec.starts_with("{}") {
                 let entry = map_entry(name, field.clone());
                 field.set_type(Type::Message);
-                let parent = format!(".{}.{}", each.package, each.name);
+                let parent = format!(".{}.{}", definition.package, definition.name);
                 field.type_name = Some(format!("{parent}.{}", entry.name()));
                 message.nested_type.push(entry);
             }
-            if marks.contains(&"deprecated") {
+            if modifiers.contains(&"deprecated") {
                 field.options = Some(FieldOptions {
                     deprecated: Some(true),
                     ..Default::default()
                 });
             }
-            if let ["of", oneof, ..] = marks {
+            if let ["of", oneof, ..] = modifiers {
                 field.oneof_index = Some(oneof_index(&mut message, oneof)?);
-            } else if field.label() == Label::Optional && self.is_opaque(each.package, kind) {
+            } else if field.label() == Label::Optional && self.is_opaque(definition.package, kind) {
                 // As for any message field, preserve the difference between empty and absent.
                 field.proto3_optional = Some(true);
                 field.oneof_index = Some(oneof_index(&mut message, &format!("_{name}"))?);
@@ -238,12 +240,12 @@ fn map_entry(name: &str, value: FieldDescriptorProto) -> DescriptorProto {
     }
 }
 
-fn enumeration(each: &Definition) -> BuildResult<EnumDescriptorProto> {
+fn enumeration(definition: &Definition) -> BuildResult<EnumDescriptorProto> {
     let mut descriptor = EnumDescriptorProto {
-        name: Some(last_segment(each.name).to_owned()),
+        name: Some(last_segment(definition.name).to_owned()),
         ..Default::default()
     };
-    for line in &each.lines {
+    for line in &definition.lines {
         let (number, name) = line.split_once(' ').ok_or("an enum value has no name")?;
         let current = name.strip_suffix(" deprecated");
         descriptor.value.push(EnumValueDescriptorProto {
@@ -258,19 +260,20 @@ fn enumeration(each: &Definition) -> BuildResult<EnumDescriptorProto> {
     Ok(descriptor)
 }
 
-fn service(each: &Definition) -> BuildResult<ServiceDescriptorProto> {
+fn service(definition: &Definition) -> BuildResult<ServiceDescriptorProto> {
     let mut descriptor = ServiceDescriptorProto {
-        name: Some(each.name.to_owned()),
+        name: Some(definition.name.to_owned()),
         ..Default::default()
     };
-    for line in &each.lines {
+    for line in &definition.lines {
         let (name, types) = line
             .split_once(' ')
             .ok_or("a method has no request and response types")?;
         let (request, response) = types
             .split_once(" -> ")
             .ok_or("a method has no response type")?;
-        let kind = |side: &str| qualified_name(each.package, side.trim_start_matches("stream "));
+        let kind =
+            |side: &str| qualified_name(definition.package, side.trim_start_matches("stream "));
         descriptor.method.push(MethodDescriptorProto {
             name: Some(name.to_owned()),
             input_type: Some(kind(request)),

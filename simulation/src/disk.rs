@@ -96,10 +96,10 @@ impl Contents {
                 Write::Put { column, key, value } => self.put(*column, key.clone(), value.clone()),
                 Write::Delete { column, key } => self.delete(*column, key),
                 Write::DeleteRange { column, start, end } => {
-                    let doomed: Vec<Bytes> = between(self.column(*column), start, end)
+                    let deleted_keys: Vec<Bytes> = between(self.column(*column), start, end)
                         .map(|(key, _)| key.clone())
                         .collect();
-                    for key in doomed {
+                    for key in deleted_keys {
                         self.delete(*column, &key);
                     }
                 }
@@ -501,10 +501,10 @@ impl Engine for SimulatedEngine {
         let queued = !writes.is_empty();
         writes.extend(batch);
         let written = self.disk.write(writes);
-        if let Err(full) = &written
+        if let Err(error) = &written
             && queued
         {
-            waiting.failed = Some(io::Error::new(full.kind(), full.to_string()));
+            waiting.failed = Some(io::Error::new(error.kind(), error.to_string()));
         }
         written
     }
@@ -529,8 +529,8 @@ impl Engine for SimulatedEngine {
             let allocation = inner.allocate(bytes_in(&state));
             (Arc::new(SimulatedCheckpoint::new(meta, state)), allocation)
         };
-        if let Err(full) = allocation {
-            return done(Err(full));
+        if let Err(error) = allocation {
+            return done(Err(error));
         }
         let disk = self.disk.clone();
         tokio::spawn(async move {

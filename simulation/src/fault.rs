@@ -22,8 +22,8 @@ const RESTART_MS: u64 = 700;
 const UPGRADE_DOWNTIME_MS: u64 = 300;
 /// Fault kind for a power loss, after which the kernel does not close its connections.
 const POWER_CUT: &str = "power cut";
-/// Free space that a disk-full fault leaves: enough that the replica rejects only proposals; so little that it also
-/// rejects entries; enough for a few votes; none.
+/// Free space that a disk-full fault can leave, in descending order: the replica rejects proposals; it also rejects log
+/// entries; only a few votes fit; nothing fits.
 const FREE_SPACE_CHOICES: [u64; 4] = [40 << 20, 10 << 20, 64 << 10, 0];
 
 /// Relative probability of each kind of fault.
@@ -89,7 +89,7 @@ enum Scheduled {
     /// Start waiting for the server to receive or install a snapshot.
     ArmSnapshotCrash {
         server: u64,
-        ambush: SnapshotCrash,
+        snapshot_crash: SnapshotCrash,
     },
     Repair {
         links: Vec<(String, String)>,
@@ -177,8 +177,8 @@ impl Faults {
         if now_ms >= self.next_ms {
             if self.next_ms > 0 {
                 self.started += 1;
-                let wanted = self.only.as_ref();
-                if wanted.is_none_or(|only| only.contains(&self.started)) {
+                let selected = self.only.as_ref();
+                if selected.is_none_or(|only| only.contains(&self.started)) {
                     self.random = ChaCha8Rng::seed_from_u64(
                         self.seed ^ self.started.wrapping_mul(0x9E37_79B9_7F4A_7C15),
                     );
@@ -233,9 +233,9 @@ impl Faults {
 
     /// Crashes the servers whose snapshot crash trigger has fired.
     fn fire_snapshot_crashes(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
-        for (server, ambush) in self.snapshot_crashes.clone() {
+        for (server, snapshot_crash) in self.snapshot_crashes.clone() {
             let triggered = self.machines.disk(server).is_some_and(|disk| {
-                if ambush.installing {
+                if snapshot_crash.installing {
                     disk.is_installing()
                 } else {
                     disk.is_receiving()
@@ -243,13 +243,13 @@ impl Faults {
             });
             if triggered {
                 self.snapshot_crashes.remove(&server);
-                let kind = if ambush.installing {
+                let kind = if snapshot_crash.installing {
                     "crash while installing"
                 } else {
                     "crash while receiving"
                 };
-                self.crash(now_ms, kind, server, ambush.down_ms, sim);
-            } else if now_ms >= ambush.until_ms {
+                self.crash(now_ms, kind, server, snapshot_crash.down_ms, sim);
+            } else if now_ms >= snapshot_crash.until_ms {
                 self.snapshot_crashes.remove(&server);
             }
         }
@@ -275,8 +275,11 @@ impl Faults {
             Scheduled::Crash { server, down_ms } => {
                 self.crash(now_ms, "crash", server, down_ms, sim)
             }
-            Scheduled::ArmSnapshotCrash { server, ambush } => {
-                self.snapshot_crashes.insert(server, ambush);
+            Scheduled::ArmSnapshotCrash {
+                server,
+                snapshot_crash,
+            } => {
+                self.snapshot_crashes.insert(server, snapshot_crash);
             }
             Scheduled::Restart { server } => {
                 self.record
@@ -377,17 +380,17 @@ impl Faults {
     fn links_of(&mut self, server: u64, out: bool, back: bool) -> Vec<(String, String)> {
         // In half of the cases only the links to other servers are affected, so clients can still reach the server.
         let servers_only = self.random.random_bool(0.5);
-        let me = name(server);
+        let server_host = name(server);
         let mut links = Vec::new();
         for host in &self.hosts {
-            if *host == me || (servers_only && !host.starts_with("server")) {
+            if *host == server_host || (servers_only && !host.starts_with("server")) {
                 continue;
             }
             if out {
-                links.push((me.clone(), host.clone()));
+                links.push((server_host.clone(), host.clone()));
             }
             if back {
-                links.push((host.clone(), me.clone()));
+                links.push((host.clone(), server_host.clone()));
             }
         }
         links
@@ -502,7 +505,7 @@ impl Faults {
                     server
                 };
                 let downtime_ms = self.random.random_range(1_000..=4_000);
-                let ambush = SnapshotCrash {
+                let snapshot_crash = SnapshotCrash {
                     until_ms: now_ms + downtime_ms + SNAPSHOT_CRASH_WINDOW_MS,
                     installing: self.random.random_bool(0.5),
                     down_ms: self.random.random_range(15..=500),
@@ -510,7 +513,10 @@ impl Faults {
                 self.crash(now_ms, "crash", server, downtime_ms, sim);
                 self.schedule(
                     now_ms + downtime_ms,
-                    Scheduled::ArmSnapshotCrash { server, ambush },
+                    Scheduled::ArmSnapshotCrash {
+                        server,
+                        snapshot_crash,
+                    },
                 );
             }
         }

@@ -26,7 +26,7 @@ const MAX_FAILURES: u32 = 5;
 pub struct Lister<'a> {
     pub name: &'a str,
     pub servers: u64,
-    /// History retention. A page that is requested later than this finds its continue token expired.
+    /// How long the servers retain history. A continue token that is older than this has expired.
     pub history: Duration,
     pub record: &'a Record,
     /// The final revision of the simulation, or `u64::MAX` until it is known. Pauses are skipped once it is set.

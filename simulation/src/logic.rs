@@ -44,7 +44,7 @@ use trireme_reference_model::cluster::World;
 use trireme_reference_model::cluster::invariants::{
     Bounds, bound_once, not_overcommitted, within_bounds,
 };
-use trireme_reference_model::store::Naive;
+use trireme_reference_model::store::NaiveStore;
 use trireme_state::{Command, Compare, MemoryView, Operation, Transition, Txn};
 
 use crate::runner::Outcome;
@@ -61,26 +61,26 @@ const CRASH_POINTS: u64 = 60;
 /// Generators of the workloads, whose parameters depend on the seed.
 const WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 21] = [
     statefulset::on_lost_nodes,
-    job::counted,
-    daemonset::rolled_out,
-    deployment::drained,
-    volumes::claimed,
+    job::completions_and_backoff,
+    daemonset::rolling_update,
+    deployment::node_drain,
+    volumes::static_provisioning,
     job::cron_job,
-    statefulset::ordered,
+    statefulset::ordered_updates,
     namespace::resources,
     job::on_lost_nodes,
-    deployment::limited,
+    deployment::resource_quota,
     statefulset::with_claims,
     daemonset::on_changing_nodes,
-    deployment::preempted,
-    job::suspended,
-    statefulset::partitioned,
-    deployment::autoscaled,
+    deployment::preemption,
+    job::suspend_and_resume,
+    statefulset::partitioned_rollout,
+    deployment::autoscaling_workload,
     services::load_balancers,
-    disks::attached,
-    gang::placed_together,
+    disks::volume_attachment,
+    gang::gang_scheduling,
     namespace::expiring,
-    devices::claimed,
+    devices::device_claims,
 ];
 /// Number of workloads per seed. The first six seeds cover all of them.
 const WORKLOADS_PER_SEED: usize = 4;
@@ -104,9 +104,9 @@ struct Results {
 }
 
 impl Results {
-    fn log(&mut self, what: &str) {
+    fn log(&mut self, description: &str) {
         // Writing to a string cannot fail.
-        writeln!(self.trace, "{what}").ok();
+        writeln!(self.trace, "{description}").ok();
     }
 
     fn check(&mut self, property: &str, result: Result<(), String>) {
@@ -120,7 +120,7 @@ impl Results {
         self.is_search && !self.violations.is_empty()
     }
 
-    fn record_run(&mut self, what: &str, world: &World) {
+    fn record_run(&mut self, description: &str, world: &World) {
         let mut hash = Sha256::new();
         for ((kind, key), object) in &world.objects {
             hash.update(format!("{} {key:?} {object}\n", kind.storage()));
@@ -132,7 +132,7 @@ impl Results {
             .map(|it| format!("{it:02x}"))
             .collect();
         self.log(&format!(
-            "{what}: {} decisions, {} writes, {} rejected, state {hash}",
+            "{description}: {} decisions, {} writes, {} rejected, state {hash}",
             world.decisions, world.writes, world.rejected
         ));
         self.runs += 1;
@@ -243,16 +243,16 @@ fn operations(random: &mut ChaCha8Rng) -> Vec<Operation> {
     let mut operations: Vec<Operation> = Vec::new();
     for _ in 0..random.random_range(0..4) {
         let key = key(random);
-        let taken = operations.iter().any(|operation| match operation {
+        let is_written = operations.iter().any(|operation| match operation {
             Operation::Put { key: other, .. } | Operation::Delete { key: other } => *other == key,
             Operation::Get { .. } => false,
         });
         operations.push(match random.random_range(0..7) {
-            0..4 if !taken => Operation::Put {
+            0..4 if !is_written => Operation::Put {
                 key,
                 value: Bytes::copy_from_slice(&[random.random()]),
             },
-            4..6 if !taken => Operation::Delete { key },
+            4..6 if !is_written => Operation::Delete { key },
             _ => Operation::Get { key },
         });
     }
@@ -285,7 +285,7 @@ fn command(random: &mut ChaCha8Rng) -> Command {
 /// the results.
 fn store(random: &mut ChaCha8Rng, results: &mut Results) {
     let (mut view, mut batched, mut naive) =
-        (MemoryView::new(), MemoryView::new(), Naive::default());
+        (MemoryView::new(), MemoryView::new(), NaiveStore::default());
     let mut left = COMMANDS;
     while left > 0 {
         let batch = left.min(random.random_range(1..8));
@@ -379,13 +379,13 @@ impl Rollout {
         let mut invariants = Ok(());
         let check = |world: &World, invariants: &mut Result<(), String>| {
             let bounds = self.apps.iter();
-            let kept = bounds
+            let result = bounds
                 .map(|(app, bounds)| within_bounds(world, app, *bounds))
                 .chain([bound_once(world), not_overcommitted(world)])
                 .collect::<Result<(), _>>()
                 .map_err(|error| error.to_string());
             if invariants.is_ok() {
-                *invariants = kept;
+                *invariants = result;
             }
         };
         for version in 1..=self.versions {
@@ -406,18 +406,18 @@ impl Rollout {
             format!("a crash after write {at}")
         });
         results.check(&format!("a rollout with {at}"), invariants);
-        let wanted: i64 = self.apps.iter().map(|(_, bounds)| bounds.replicas).sum();
+        let expected: i64 = self.apps.iter().map(|(_, bounds)| bounds.replicas).sum();
         let last = format!("web:v{}", self.versions);
         let new = world
             .active_pods()
             .into_iter()
             .filter(|pod| pod["spec"]["containers"][0]["image"] == last.as_str());
         let (new, ready) = (new.count() as i64, world.ready_pods() as i64);
-        let converged = if new == wanted && ready == wanted {
+        let converged = if new == expected && ready == expected {
             Ok(())
         } else {
             Err(format!(
-                "{new} of {wanted} pods are updated and {ready} are ready"
+                "{new} of {expected} pods are updated and {ready} are ready"
             ))
         };
         results.check(&format!("convergence with {at}"), converged);

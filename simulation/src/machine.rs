@@ -14,7 +14,7 @@ pub fn name(machine: u64) -> String {
 
 /// The server identity and disk of a machine.
 #[derive(Clone)]
-pub struct Installed {
+pub struct InstalledServer {
     /// The server ID in the Raft membership. It is never reused for another disk.
     pub id: u64,
     pub disk: Arc<Disk>,
@@ -28,7 +28,7 @@ pub struct Machines {
 
 #[derive(Default)]
 struct Inner {
-    installed: BTreeMap<u64, Installed>,
+    installed: BTreeMap<u64, InstalledServer>,
     running: BTreeMap<u64, Arc<Replica>>,
     /// Machines whose server has exited and is waiting to be restarted.
     exited: BTreeSet<u64>,
@@ -39,7 +39,7 @@ struct Inner {
     /// Pending requests to wipe a machine's disk, each with the new server ID.
     wipes: Vec<(u64, u64)>,
     /// Number of snapshots that were installed on disks that have since been wiped.
-    installed_before: u64,
+    snapshots_on_wiped_disks: u64,
 }
 
 impl Machines {
@@ -51,12 +51,15 @@ impl Machines {
 
     pub fn install(&self, machine: u64, id: u64, disk: Arc<Disk>) {
         let mut inner = self.lock();
-        if let Some(old) = inner.installed.insert(machine, Installed { id, disk }) {
-            inner.installed_before += old.disk.installed();
+        if let Some(old) = inner
+            .installed
+            .insert(machine, InstalledServer { id, disk })
+        {
+            inner.snapshots_on_wiped_disks += old.disk.installed();
         }
     }
 
-    pub fn installed(&self, machine: u64) -> Option<Installed> {
+    pub fn installed(&self, machine: u64) -> Option<InstalledServer> {
         self.lock().installed.get(&machine).cloned()
     }
 
@@ -126,7 +129,8 @@ impl Machines {
     pub fn snapshots_installed(&self) -> u64 {
         let inner = self.lock();
         let now = inner.installed.values();
-        inner.installed_before + now.map(|installed| installed.disk.installed()).sum::<u64>()
+        inner.snapshots_on_wiped_disks
+            + now.map(|installed| installed.disk.installed()).sum::<u64>()
     }
 
     pub fn started(&self, machine: u64, replica: Arc<Replica>) {

@@ -27,7 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(3_000);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// First ID that is assigned to a server on a wiped disk.
 const FIRST_NEW_ID: u64 = 100;
-/// A key that only the operator writes. Once such a write is committed, so is every earlier log entry.
+/// A key that only the operator writes, as a barrier. Once a write to it is committed, so is every earlier log entry.
 const BARRIER_KEY: &str = "operator";
 
 pub struct Operator {
@@ -62,7 +62,7 @@ struct OperatorState {
 }
 
 pub async fn run(operator: Operator) -> Exit {
-    let mut work = OperatorState {
+    let mut state = OperatorState {
         random: ChaCha8Rng::seed_from_u64(operator.seed),
         connection: Connection::default(),
         machine: 1,
@@ -72,20 +72,20 @@ pub async fn run(operator: Operator) -> Exit {
         operator,
     };
     loop {
-        let stopped = work.operator.stop.load(Ordering::Relaxed);
-        if work.step(stopped).await && stopped {
+        let stopped = state.operator.stop.load(Ordering::Relaxed);
+        if state.step(stopped).await && stopped {
             break;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    work.operator.settled.store(true, Ordering::Relaxed);
-    work.note("ends");
+    state.operator.settled.store(true, Ordering::Relaxed);
+    state.note("ends");
     Ok(())
 }
 
 impl OperatorState {
-    fn note(&self, what: &str) {
-        self.operator.record.note("operator", what);
+    fn note(&self, message: &str) {
+        self.operator.record.note("operator", message);
     }
 
     /// Switches to the next server.
@@ -133,7 +133,8 @@ impl OperatorState {
         })
     }
 
-    /// Writes the barrier key. Returns true if the write was committed, which also commits everything observed before.
+    /// Writes the barrier key. Returns true if the write was committed, which proves that all earlier log entries are
+    /// committed too.
     async fn write_barrier(&mut self) -> bool {
         let path = format!("{RAW_PREFIX}{BARRIER_KEY}");
         let Some((200, found)) = self.send("GET", &path).await else {

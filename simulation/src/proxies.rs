@@ -128,9 +128,9 @@ impl World<'_> {
 
     /// Runs until all queued objects are written and all proxies and observers have the resulting configuration.
     /// Exceeding the time limits is a violation.
-    fn converge(&mut self, what: &str) -> anyhow::Result<()> {
-        let begin_ms = now_ms();
-        let Some(mesh) = self.wait_for_writes(what)? else {
+    fn converge(&mut self, phase_name: &str) -> anyhow::Result<()> {
+        let start_ms = now_ms();
+        let Some(mesh) = self.wait_for_writes(phase_name)? else {
             return Ok(());
         };
         let expected: Vec<ExpectedConfig> = self
@@ -141,18 +141,18 @@ impl World<'_> {
         let written_ms = now_ms();
         loop {
             let Some(difference) = self.difference(&expected) else {
-                let (wrote_ms, took_ms) = (written_ms - begin_ms, now_ms() - written_ms);
+                let (wrote_ms, took_ms) = (written_ms - start_ms, now_ms() - written_ms);
                 self.record.note(
                     "world",
                     format_args!(
-                        "{what}: all objects were written after {wrote_ms} ms, and the configuration converged {took_ms} ms later"
+                        "{phase_name}: all objects were written after {wrote_ms} ms, and the configuration converged {took_ms} ms later"
                     ),
                 );
                 return Ok(());
             };
             if now_ms() >= written_ms + CONVERGENCE_TIMEOUT_MS {
                 self.record.violation(format_args!(
-                    "{what}: the configuration did not converge within {CONVERGENCE_TIMEOUT_MS} ms: {difference}"
+                    "{phase_name}: the configuration did not converge within {CONVERGENCE_TIMEOUT_MS} ms: {difference}"
                 ));
                 return Ok(());
             }
@@ -167,7 +167,7 @@ impl World<'_> {
     }
 
     /// Runs until all queued writes are acknowledged and applied on the leader, and returns the mesh built from them.
-    fn wait_for_writes(&mut self, what: &str) -> anyhow::Result<Option<Mesh>> {
+    fn wait_for_writes(&mut self, phase_name: &str) -> anyhow::Result<Option<Mesh>> {
         let end_ms = now_ms() + WRITE_TIMEOUT_MS;
         loop {
             if !self.steps() {
@@ -188,7 +188,7 @@ impl World<'_> {
             };
             if now_ms() >= end_ms {
                 self.record.violation(format_args!(
-                    "{what}: not all objects were written within {WRITE_TIMEOUT_MS} ms: {missing}"
+                    "{phase_name}: not all objects were written within {WRITE_TIMEOUT_MS} ms: {missing}"
                 ));
                 return Ok(None);
             }
@@ -208,8 +208,12 @@ impl World<'_> {
         }
         // Both observers use the node identity of the first proxy.
         let check = |observer: &Observer| {
-            let held = observer.resources.lock();
-            configuration::check_convergence(&observer.name(), held.held(), &expected[0].versions)
+            let resources = observer.resources.lock();
+            configuration::check_convergence(
+                &observer.name(),
+                resources.resources(),
+                &expected[0].versions,
+            )
         };
         let found = self.observers.iter().find_map(check);
         found.map(|violation| violation.to_string())
@@ -232,11 +236,11 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     let plan = Plan::choose(&mut random);
     let record = Record::default();
     record.note("world", format_args!("seed {seed}: {plan:?}"));
-    let of_identities = match bug {
+    let runs_identities = match bug {
         Some(_) => identities::BUGS.into_iter().any(planted::is_enabled),
         None => seed % IDENTITIES_EVERY == IDENTITIES_FIRST,
     };
-    if of_identities {
+    if runs_identities {
         // Every second identity simulation starts in PERMISSIVE mode.
         let begins_permissive = bug.is_none() && (seed / IDENTITIES_EVERY) % 2 == 1;
         return identities::run(&plan, random, record, begins_permissive);
@@ -265,7 +269,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
 
     let World { sim, faults, .. } = &mut world;
     faults.stop_control_plane(sim);
-    let loss = ControlPlaneOutage {
+    let outage = ControlPlaneOutage {
         from_ms: now_ms(),
         to_ms: now_ms() + OUTAGE_MS,
     };
@@ -275,7 +279,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     world.converge("after the control plane outage")?;
     world.phase.send_replace(Phase::Stop);
     world.run(DRAIN_MS, false);
-    Ok(verdict(world, &plan, loss))
+    Ok(verdict(world, &plan, outage))
 }
 
 fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::Result<World<'a>> {
@@ -291,8 +295,10 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
             behavior: Arc::new(Mutex::new(Behavior::Healthy)),
             record: record.clone(),
         };
-        let of_host = upstream.clone();
-        sim.host(upstream.name(), move || upstream::run(of_host.clone()));
+        let host_upstream = upstream.clone();
+        sim.host(upstream.name(), move || {
+            upstream::run(host_upstream.clone())
+        });
         let address = sim.lookup(upstream.name());
         names.insert(address, upstream.name());
         addresses.push(address);
@@ -419,13 +425,13 @@ fn control_plane(
     Ok(machines)
 }
 
-fn verdict(world: World<'_>, plan: &Plan, loss: ControlPlaneOutage) -> Outcome {
+fn verdict(world: World<'_>, plan: &Plan, outage: ControlPlaneOutage) -> Outcome {
     let record = &world.record;
     for violation in traffic::check_idle(world.sampler.last(), now_ms()) {
         record.violation(violation);
     }
-    for left in world.sampler.leaked_counts() {
-        record.violation(left);
+    for leak in world.sampler.leaked_counts() {
+        record.violation(leak);
     }
     let traffic = std::mem::take(&mut record.lock().traffic);
     let versions = std::mem::take(&mut record.lock().versions);
@@ -437,7 +443,7 @@ fn verdict(world: World<'_>, plan: &Plan, loss: ControlPlaneOutage) -> Outcome {
     {
         record.violation(violation);
     }
-    for violation in configuration::check_outage(loss, plan.proxies(), &traffic.requests) {
+    for violation in configuration::check_outage(outage, plan.proxies(), &traffic.requests) {
         record.violation(violation);
     }
     let instances = world.running.lock();
@@ -473,7 +479,7 @@ fn successful_requests(record: &Record) -> usize {
     requests
         .filter(|request| {
             matches!(
-                request.ending,
+                request.outcome,
                 RequestOutcome::Responded { status: 200, .. }
             )
         })

@@ -61,20 +61,20 @@ impl Record {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    pub fn note(&self, host: &str, what: impl Display) {
-        self.lock().note(host, what);
+    pub fn note(&self, host: &str, message: impl Display) {
+        self.lock().note(host, message);
     }
 
-    pub fn fault(&self, kind: &'static str, what: impl Display) {
+    pub fn fault(&self, kind: &'static str, message: impl Display) {
         let mut recorded = self.lock();
         *recorded.faults.entry(kind).or_default() += 1;
-        recorded.note("fault", what);
+        recorded.note("fault", message);
     }
 
-    pub fn violation(&self, what: impl Display) {
+    pub fn violation(&self, message: impl Display) {
         let mut recorded = self.lock();
-        recorded.note("violation", &what);
-        recorded.violations.push(what.to_string());
+        recorded.note("violation", &message);
+        recorded.violations.push(message.to_string());
     }
 
     pub fn became_leader(&self, server: u64, term: u64) {
@@ -144,10 +144,10 @@ impl Record {
 }
 
 impl Recorded {
-    pub fn note(&mut self, host: &str, what: impl Display) {
+    pub fn note(&mut self, host: &str, message: impl Display) {
         use std::fmt::Write;
         let now_ms = determinism::elapsed_ns() / 1_000_000;
         // Writing to a string cannot fail.
-        writeln!(self.trace, "{now_ms:>7} {host} {what}").ok();
+        writeln!(self.trace, "{now_ms:>7} {host} {message}").ok();
     }
 }

@@ -295,8 +295,8 @@ fn seeds_in<'scope>(
         while running.len() < parallelism && end < range.end && !expired {
             let number = end;
             let run = move || {
-                let began = Instant::now();
-                seed(number, options).map(|report| (report, began.elapsed().as_secs_f64()))
+                let seed_started = Instant::now();
+                seed(number, options).map(|report| (report, seed_started.elapsed().as_secs_f64()))
             };
             running.push_back((number, scope.spawn(run)));
             end += 1;

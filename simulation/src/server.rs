@@ -17,7 +17,7 @@ use trireme_raft::{
 use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn};
 
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
-use crate::machine::{Installed, Machines, name};
+use crate::machine::{InstalledServer, Machines, name};
 use crate::operator;
 use crate::record::Record;
 use crate::sim::{Exit, TcpListener, TcpStream};
@@ -80,16 +80,16 @@ pub async fn run(server: Server) -> Exit {
     supervise(&server, serve(&server)).await
 }
 
-/// Runs a server process whose replica `serves` starts. The only legitimate reason for it to exit is a failed disk
-/// write.
+/// Runs a server process: awaits `startup`, which returns the replica, and then waits for that replica to fail. The
+/// only legitimate reason for the process to exit is a failed disk write.
 pub async fn supervise(
     server: &Server,
-    serves: impl Future<Output = anyhow::Result<Arc<Replica>>>,
+    startup: impl Future<Output = anyhow::Result<Arc<Replica>>>,
 ) -> Exit {
-    let (me, disk) = (name(server.machine), server.machines.disk(server.machine));
+    let (host_name, disk) = (name(server.machine), server.machines.disk(server.machine));
     let disk = disk.ok_or("the machine has no disk")?;
     let failed_writes = disk.failed_writes();
-    let reason = match serves.await {
+    let reason = match startup.await {
         Ok(replica) => replica.failed().await,
         Err(error) => {
             if let Some(EngineOpenError::Newer(version)) = error.downcast_ref() {
@@ -101,25 +101,27 @@ pub async fn supervise(
     if disk.failed_writes() == failed_writes {
         server
             .record
-            .violation(format_args!("{me} failed: {reason}"));
+            .violation(format_args!("{host_name} failed: {reason}"));
         return Ok(());
     }
-    server.record.note(&me, format_args!("exits: {reason}"));
+    server
+        .record
+        .note(&host_name, format_args!("exits: {reason}"));
     server.machines.mark_exited(server.machine);
     // The supervisor stops this process's tasks before restarting it.
     std::future::pending().await
 }
 
-/// Handles a rollback that came too late, after the store was closed to the old release. The next start uses a release
-/// that supports the store.
+/// Handles a rollback that came too late, after the store was marked as unreadable by the old release. The next start
+/// uses a release that supports the store.
 async fn handle_late_rollback(server: &Server, version: u32) -> Exit {
-    let me = name(server.machine);
+    let host_name = name(server.machine);
     let supported = RELEASES
         .into_iter()
         .find(|release| release.max_cluster_version() >= version);
     let supported = supported.ok_or("no release supports the store's cluster version")?;
     server.record.note(
-        &me,
+        &host_name,
         format_args!("cannot open a store of cluster version {version}"),
     );
     server.machines.set_release(server.machine, supported);
@@ -135,7 +137,7 @@ pub async fn open(server: &Server) -> anyhow::Result<Arc<Replica>> {
         record,
         ..
     } = server;
-    let Some(Installed { id, disk }) = machines.installed(*machine) else {
+    let Some(InstalledServer { id, disk }) = machines.installed(*machine) else {
         anyhow::bail!("no server is installed on the machine");
     };
     let release = machines.release(*machine);

@@ -36,7 +36,7 @@ struct Shrinker {
 
 impl Shrinker {
     /// Runs a reduced simulation, and adopts the reduction if it still fails. Returns true in that case.
-    fn attempt(&mut self, what: &str, reduction: Reduction) -> anyhow::Result<bool> {
+    fn attempt(&mut self, description: &str, reduction: Reduction) -> anyhow::Result<bool> {
         if self.runs >= MAX_RUNS || reduction == self.best {
             return Ok(false);
         }
@@ -56,7 +56,7 @@ impl Shrinker {
             self.properties.clone_from(&violated);
         }
         let fails = !violated.is_disjoint(&self.properties);
-        println!("{what}: {}", if fails { "fails" } else { "passes" });
+        println!("{description}: {}", if fails { "fails" } else { "passes" });
         if fails {
             self.best = reduction;
             let lines = report
@@ -86,12 +86,12 @@ impl Shrinker {
             let mut at = 0;
             while at < self.faults.len() {
                 let end = self.faults.len().min(at + chunk);
-                let mut kept = self.faults.clone();
-                let left_out: Vec<u64> = kept.drain(at..end).collect();
-                let what = format!("without faults {left_out:?}, {} left", kept.len());
-                let kept = FaultNumbers(kept.into_iter().collect());
-                let reduction = self.with(|it| it.only_faults = Some(kept));
-                if !self.attempt(&what, reduction)? {
+                let mut remaining = self.faults.clone();
+                let omitted: Vec<u64> = remaining.drain(at..end).collect();
+                let description = format!("without faults {omitted:?}, {} left", remaining.len());
+                let remaining = FaultNumbers(remaining.into_iter().collect());
+                let reduction = self.with(|it| it.only_faults = Some(remaining));
+                if !self.attempt(&description, reduction)? {
                     at = end;
                 }
             }
@@ -105,7 +105,7 @@ impl Shrinker {
 pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyhow::Result<()> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let plan = Plan::choose(&mut random, planted, &reduction);
-    let mut work = Shrinker {
+    let mut shrinker = Shrinker {
         seed,
         planted,
         properties: BTreeSet::new(),
@@ -118,42 +118,42 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
         fault_lines: Vec::new(),
         runs: 0,
     };
-    if !work.attempt(&format!("seed {seed}"), reduction)? || work.properties.is_empty() {
+    if !shrinker.attempt(&format!("seed {seed}"), reduction)? || shrinker.properties.is_empty() {
         bail!("seed {seed} passes, so there is nothing to shrink");
     }
     for step in 1..TIME_STEPS {
         let fault_ms = plan.fault_ms * step / TIME_STEPS;
-        let shorter = work.with(|it| it.fault_ms = Some(fault_ms));
-        if work.attempt(&format!("faults for {fault_ms} ms"), shorter)? {
+        let shorter = shrinker.with(|it| it.fault_ms = Some(fault_ms));
+        if shrinker.attempt(&format!("faults for {fault_ms} ms"), shorter)? {
             break;
         }
     }
     if plan.change_ms > 0 {
-        let steady = work.with(|it| it.steady = true);
-        work.attempt("no membership changes", steady)?;
+        let steady = shrinker.with(|it| it.steady = true);
+        shrinker.attempt("no membership changes", steady)?;
     }
     if plan.upgrade_ms > 0 {
-        let one_release = work.with(|it| it.one_release = true);
-        work.attempt("one release", one_release)?;
+        let one_release = shrinker.with(|it| it.one_release = true);
+        shrinker.attempt("one release", one_release)?;
     }
-    work.fewer_faults()?;
+    shrinker.fewer_faults()?;
     for clients in 1..plan.clients {
-        let fewer = work.with(|it| it.clients = Some(clients));
-        if work.attempt(&format!("{clients} clients"), fewer)? {
+        let fewer = shrinker.with(|it| it.clients = Some(clients));
+        if shrinker.attempt(&format!("{clients} clients"), fewer)? {
             break;
         }
     }
-    let alone = work.with(|it| it.watchers = Some(0));
-    work.attempt("no watchers", alone)?;
+    let no_watchers = shrinker.with(|it| it.watchers = Some(0));
+    shrinker.attempt("no watchers", no_watchers)?;
     // Fewer clients may need fewer faults.
-    work.fewer_faults()?;
-    println!("after {} runs, these faults remain:", work.runs);
-    for line in &work.fault_lines {
+    shrinker.fewer_faults()?;
+    println!("after {} runs, these faults remain:", shrinker.runs);
+    for line in &shrinker.fault_lines {
         println!("{line}");
     }
     let planted = planted.map(|planted| format!(" --planted {}", planted.name()));
     let planted = planted.unwrap_or_default();
-    let arguments = work.best.arguments().join(" ");
+    let arguments = shrinker.best.arguments().join(" ");
     println!("simulation world --seed {seed}{planted} {arguments}");
     Ok(())
 }

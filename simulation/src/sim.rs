@@ -40,7 +40,7 @@ impl Process {
         let tasks = LocalSet::new();
         let main = {
             let _entered = runtime.enter();
-            tasks.spawn_local(idle::keep_a_timer());
+            tasks.spawn_local(idle::keep_timer_registered());
             tasks.spawn_local(program())
         };
         Ok(Process {

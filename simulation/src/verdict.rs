@@ -150,8 +150,8 @@ fn same_history(written: &[Write], stored: &Stored) -> Result<(), String> {
             .filter(|write| write.revision > stored.compacted);
         after.cloned().collect()
     };
-    let (written, kept) = (readable(written), readable(&stored.writes));
-    match written.symmetric_difference(&kept).next() {
+    let (written, retained) = (readable(written), readable(&stored.writes));
+    match written.symmetric_difference(&retained).next() {
         None => Ok(()),
         Some(write) if written.contains(write) => Err(format!("{write:?} is not stored")),
         Some(write) => Err(format!("{write:?} is stored but was never written")),

@@ -31,7 +31,8 @@ pub struct WatchClient {
     /// History retention: how long overwritten revisions remain readable.
     pub history: Duration,
     pub record: Record,
-    /// The watcher may stop once it has received this revision.
+    /// The final revision of the simulation, or `u64::MAX` until it is known. The watcher stops once it has received
+    /// this revision.
     pub last_revision: Arc<AtomicU64>,
 }
 
@@ -41,26 +42,26 @@ impl WatchClient {
     }
 
     /// Stays disconnected for the given time, or until the simulation is ending.
-    async fn stay_disconnected(&self, mut left: Duration) {
-        while !left.is_zero() && self.last_revision.load(Ordering::Relaxed) == u64::MAX {
-            let now = left.min(IDLE_TIMEOUT);
+    async fn stay_disconnected(&self, mut remaining: Duration) {
+        while !remaining.is_zero() && self.last_revision.load(Ordering::Relaxed) == u64::MAX {
+            let now = remaining.min(IDLE_TIMEOUT);
             tokio::time::sleep(now).await;
-            left -= now;
+            remaining -= now;
         }
     }
 }
 
 pub async fn run(client: WatchClient) -> Exit {
-    let me = format!("watcher-{}", client.id);
+    let watcher_name = format!("watcher-{}", client.id);
     let mut random = ChaCha8Rng::seed_from_u64(client.seed);
     let mut server = 1 + client.id % client.servers;
     let mut watcher = Watcher {
-        name: me.clone(),
+        name: watcher_name.clone(),
         prefix: CONFIG_MAP_PREFIX.into(),
         ..Watcher::default()
     };
     let lister = Lister {
-        name: &me,
+        name: &watcher_name,
         servers: client.servers,
         history: client.history,
         record: &client.record,
@@ -109,7 +110,7 @@ pub async fn run(client: WatchClient) -> Exit {
             client.stay_disconnected(downtime).await;
         }
     }
-    client.record.note(&me, "ends");
+    client.record.note(&watcher_name, "ends");
     watcher.view = view;
     client.record.lock().watchers.push(watcher);
     Ok(())
@@ -143,14 +144,15 @@ async fn session(
     limit: Duration,
 ) -> Session {
     let deadline = tokio::time::Instant::now() + limit;
-    let me = format!("watcher-{}", client.id);
+    let watcher_name = format!("watcher-{}", client.id);
     let mut session = Session {
         after,
         ..Session::default()
     };
-    client
-        .record
-        .note(&me, format_args!("watches server-{server} after {after}"));
+    client.record.note(
+        &watcher_name,
+        format_args!("watches server-{server} after {after}"),
+    );
     let path = format!("{CONFIG_MAPS}?watch=true&allowWatchBookmarks=true&resourceVersion={after}");
     let response = match connection
         .open(server, request("GET", &path, None), REQUEST_TIMEOUT)
@@ -184,7 +186,7 @@ async fn session(
                         Observation::Progress(revision) => *revision,
                     });
                     let mut recorded = client.record.lock();
-                    recorded.note(&me, format!("{observed:?}"));
+                    recorded.note(&watcher_name, format!("{observed:?}"));
                     recorded.watched += 1;
                     session.observations.push(observed);
                 }
@@ -193,7 +195,7 @@ async fn session(
                     return session;
                 }
                 None => client.record.violation(format_args!(
-                    "{me} received a line that is not a watch event: {}",
+                    "{watcher_name} received a line that is not a watch event: {}",
                     String::from_utf8_lossy(&line)
                 )),
             }

@@ -41,7 +41,8 @@ const FULL_SETTLE_MS: u64 = 2_500;
 const FULL_OBSERVE_MS: u64 = 2_000;
 /// Time within which writes must succeed again after disk space is freed.
 const DISK_RECOVERY_MS: u64 = 5_000;
-/// Maximum lag of a healthy follower in log entries, about what a few clients write in an instant.
+/// Maximum lag of a healthy follower, in log entries. It allows for the writes that a few clients have in flight at one
+/// time.
 const MAX_LAG_ENTRIES: u64 = 20;
 
 struct World<'a> {
@@ -57,7 +58,7 @@ impl World<'_> {
     }
 
     /// Runs the simulation until `done` returns true. Returns false on timeout.
-    fn until(&mut self, limit_ms: u64, faulty: bool, mut done: impl FnMut() -> bool) -> bool {
+    fn run_until(&mut self, limit_ms: u64, faulty: bool, mut done: impl FnMut() -> bool) -> bool {
         let end_ms = self.now_ms() + limit_ms;
         while self.now_ms() < end_ms {
             if let Err(error) = self.sim.step() {
@@ -88,33 +89,33 @@ impl World<'_> {
         for (_, disk) in machines.disks() {
             disk.fill(u64::MAX, free_bytes);
         }
-        self.until(FULL_SETTLE_MS, false, || false);
+        self.run_until(FULL_SETTLE_MS, false, || false);
         let counts = |record: &Record| {
             let recorded = record.lock();
             (recorded.writes, recorded.reads, recorded.disk_full)
         };
         let record = self.record.clone();
         let (writes, reads, rejections) = counts(&record);
-        self.until(FULL_OBSERVE_MS, false, || false);
-        let (writes_then, reads_then, rejections_then) = counts(&record);
-        if writes_then > writes {
+        self.run_until(FULL_OBSERVE_MS, false, || false);
+        let (writes_after, reads_after, rejections_after) = counts(&record);
+        if writes_after > writes {
             record.violation(format_args!(
                 "{} writes were acknowledged while all disks were full",
-                writes_then - writes
+                writes_after - writes
             ));
         }
-        if reads_then == reads {
+        if reads_after == reads {
             record.violation("no read succeeded while the disks were full");
         }
-        if rejections_then == rejections {
+        if rejections_after == rejections {
             record.violation("no write was rejected with a disk-full error");
         }
         self.record.note("fault", "free space on all disks");
         for (_, disk) in machines.disks() {
             disk.heal();
         }
-        if !self.until(DISK_RECOVERY_MS, false, || {
-            record.lock().writes > writes_then
+        if !self.run_until(DISK_RECOVERY_MS, false, || {
+            record.lock().writes > writes_after
         }) {
             record.violation(format_args!(
                 "no write was acknowledged within {DISK_RECOVERY_MS} ms of freeing disk space"
@@ -127,7 +128,7 @@ impl World<'_> {
         for machine in 1..=machines.count() {
             if machines.release(machine) != release {
                 machines.change_release(machine, release);
-                self.until(UPGRADE_MS, false, || {
+                self.run_until(UPGRADE_MS, false, || {
                     machines.release(machine) == release
                         && machines
                             .running()
@@ -141,7 +142,7 @@ impl World<'_> {
 
     /// Kills the leader with no other faults, and returns the time until a write is acknowledged.
     fn kill_leader(&mut self, machines: &Machines, timing: &Timing) -> u64 {
-        if !self.until(HEAL_MS, false, || is_caught_up(machines)) {
+        if !self.run_until(HEAL_MS, false, || is_caught_up(machines)) {
             self.record.violation(format_args!(
                 "the cluster had no leader with caught-up followers within {HEAL_MS} ms"
             ));
@@ -149,18 +150,18 @@ impl World<'_> {
         let Some(leader) = machines.leader() else {
             return 0;
         };
-        // Allow for the leader lease and four elections. One election in 25 has no winner, so this limit is exceeded
-        // about once in 100,000 runs.
+        // Allow for the leader lease and four elections. About one election in 25 ends in a split vote, so this limit
+        // is exceeded about once in 100,000 runs.
         let limit_ms = 5 * timing.election_max_ms;
         let killed_ms = self.now_ms();
         let World { sim, faults, .. } = self;
         faults.crash(killed_ms, "kill the leader", leader, limit_ms, sim);
         let record = self.record.clone();
         let elected = || machines.leader().is_some_and(|now| now != leader);
-        let begin = self.until(limit_ms, false, elected);
+        let is_elected = self.run_until(limit_ms, false, elected);
         let writes = record.lock().writes;
         let left_ms = (killed_ms + limit_ms).saturating_sub(self.now_ms());
-        if !begin || !self.until(left_ms, false, || record.lock().writes > writes) {
+        if !is_elected || !self.run_until(left_ms, false, || record.lock().writes > writes) {
             for (machine, replica) in machines.running() {
                 record.note(&name(machine), format_args!("{:?}", replica.status()));
             }
@@ -304,7 +305,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
         record: record.clone(),
     };
 
-    if !world.until(START_MS, false, || {
+    if !world.run_until(START_MS, false, || {
         machines.running().len() as u64 == plan.servers && machines.leader().is_some()
     }) {
         record.violation(format_args!("no leader within {START_MS} ms of the start"));
@@ -360,10 +361,10 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
     }
     world.faults.hosts = hosts;
 
-    if !world.until(START_MS, false, || record.lock().writes > 20) {
+    if !world.run_until(START_MS, false, || record.lock().writes > 20) {
         record.violation(format_args!("no writes within {START_MS} ms of the start"));
     }
-    world.until(plan.fault_ms, true, || false);
+    world.run_until(plan.fault_ms, true, || false);
     let World { sim, faults, .. } = &mut world;
     faults.heal(sim);
 
@@ -374,13 +375,13 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
     };
     world.upgrade_all(&machines, last);
     no_more_changes.store(true, Ordering::Relaxed);
-    if !world.until(CHANGE_MS, false, || settled.load(Ordering::Relaxed)) {
+    if !world.run_until(CHANGE_MS, false, || settled.load(Ordering::Relaxed)) {
         record.violation(format_args!(
             "a membership change did not complete within {CHANGE_MS} ms of healing"
         ));
     }
     let finalize_timeout_ms = HEAL_MS + 2 * plan.timing.finalize_ms;
-    if !world.until(finalize_timeout_ms, false, || {
+    if !world.run_until(finalize_timeout_ms, false, || {
         machines.cluster_version() == last.max_cluster_version()
     }) {
         record.violation(format_args!(
@@ -389,7 +390,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
         ));
     }
     let before = record.lock().writes;
-    if !world.until(HEAL_MS, false, || {
+    if !world.run_until(HEAL_MS, false, || {
         record.lock().writes > before + 10 * plan.clients
     }) {
         record.violation(format_args!(
@@ -408,20 +409,20 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
         steps += 1;
         steps % POLLS_PER_DIGEST == 0 && converged(&machines)
     };
-    if !world.until(HEAL_MS, false, &mut is_converged) {
+    if !world.run_until(HEAL_MS, false, &mut is_converged) {
         record.violation(format_args!(
             "the servers did not converge within {HEAL_MS} ms of healing"
         ));
     }
     // Operations with unknown outcomes may still be in flight, but no new ones start.
     let quiet_ms = plan.timing.propose_ms + 2_000;
-    world.until(quiet_ms, false, || false);
-    if !world.until(HEAL_MS, false, is_converged) {
+    world.run_until(quiet_ms, false, || false);
+    if !world.run_until(HEAL_MS, false, is_converged) {
         record.violation("the servers diverged again without load");
     }
     last_revision.store(verdict::newest_config_map(&record), Ordering::Relaxed);
     let clients = plan.watchers as usize;
-    if !world.until(HEAL_MS, false, || record.lock().watchers.len() >= clients) {
+    if !world.run_until(HEAL_MS, false, || record.lock().watchers.len() >= clients) {
         record.violation(format_args!(
             "the watches did not deliver all events within {HEAL_MS} ms"
         ));

@@ -53,15 +53,15 @@ fn seeds(name: &str) -> Vec<String> {
 fn regression_seeds_reproduce_the_leader_restore_bug() {
     for seed in seeds("leader_restore") {
         let output = world(&["--seed", &seed, "--planted", "leader_restore"]);
-        let printed = output_text(&output);
+        let text = output_text(&output);
         assert!(
             !output.status.success(),
-            "seed {seed} does not reproduce the bug: {printed}"
+            "seed {seed} does not reproduce the bug: {text}"
         );
         assert!(
-            printed.contains("VIOLATES the same state at the same index")
-                || printed.contains("VIOLATES no acknowledged write is lost"),
-            "seed {seed} violates a different property: {printed}"
+            text.contains("VIOLATES the same state at the same index")
+                || text.contains("VIOLATES no acknowledged write is lost"),
+            "seed {seed} violates a different property: {text}"
         );
         // The same seed passes without the planted bug.
         let output = world(&["--seed", &seed]);
@@ -83,16 +83,16 @@ fn a_failing_simulation_is_shrunk() {
     let seed = &seeds("leader_restore")[0];
     let planted = ["--seed", seed, "--planted", "leader_restore"];
     let output = world(&[&planted[..], &["--shrink"]].concat());
-    let printed = output_text(&output);
-    assert!(output.status.success(), "{printed}");
-    let command = printed.lines().last().unwrap();
+    let text = output_text(&output);
+    assert!(output.status.success(), "{text}");
+    let command = text.lines().last().unwrap();
     let arguments: Vec<&str> = command.split_whitespace().skip(2).collect();
-    let kept = arguments
+    let only_faults = arguments
         .iter()
         .find_map(|it| it.strip_prefix("--only-faults="));
     assert!(
-        kept.is_some_and(|it| it.split(',').count() < 10),
-        "{printed}"
+        only_faults.is_some_and(|it| it.split(',').count() < 10),
+        "{text}"
     );
     let again = world(&arguments);
     assert!(
@@ -138,11 +138,11 @@ fn every_planted_bug_of_controllers_is_found_in_a_few_seeds() {
     for (bug, violation) in CONTROLLER_BUGS {
         let planted = ["--planted", bug, "--within", CONTROLLER_BUGS_WITHIN];
         let output = simulation("logic", &planted);
-        let printed = output_text(&output);
-        assert!(output.status.success(), "{bug}: {printed}");
+        let text = output_text(&output);
+        assert!(output.status.success(), "{bug}: {text}");
         assert!(
-            printed.contains(violation),
-            "{bug} was found through a different violation: {printed}"
+            text.contains(violation),
+            "{bug} was found through a different violation: {text}"
         );
     }
     // Check that the list above contains every planted bug.

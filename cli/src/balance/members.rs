@@ -14,7 +14,8 @@ use super::health::Server;
 #[derive(Clone)]
 pub struct Backend {
     pub server: Arc<Server>,
-    /// 0 for an upstream load balancer or forwarded port, 1 for a member, 2 for a configured server that is no longer one.
+    /// Preference, lowest first: 0 for an upstream load balancer or forwarded port, 1 for a cluster member, 2 for a
+    /// configured server that is no longer a member.
     pub rank: u8,
 }
 
@@ -31,12 +32,12 @@ fn ranked(
     };
     // If a configured address is a member, the other configured addresses are more likely servers that are still
     // joining than load balancers.
-    let names_a_member = configured.iter().any(|it| known.members.contains(it));
+    let includes_member = configured.iter().any(|it| known.members.contains(it));
     let candidates = known.candidates(configured).into_iter();
     let ranked = candidates.filter_map(|text| {
         let address = text.parse().ok().filter(|address| !is_own(*address))?;
         let rank = match (known.others.contains(&text), known.members.contains(&text)) {
-            (true, _) => u8::from(names_a_member),
+            (true, _) => u8::from(includes_member),
             (false, true) => 1,
             (false, false) => 2,
         };
@@ -81,7 +82,7 @@ impl Backends {
         });
         let backends = backends.collect();
         self.current.send_replace(backends);
-        // Closes the connections to removed servers.
+        // Marking a removed server unhealthy closes the connections to it.
         for (server, _) in before.into_values() {
             server.set_unhealthy(true);
         }

@@ -24,18 +24,18 @@ pub struct Options {
 
 pub async fn run(options: Options, data: &Path) -> Result<()> {
     let directory = Directory::open(data)?;
-    let own = directory.credential("ca")?;
-    let own = own.with_context(|| {
+    let current = directory.credential("ca")?;
+    let current = current.with_context(|| {
         format!(
             "{} is not the data directory of a server; set --data",
             data.display()
         )
     })?;
-    let ca = CertificateAuthority::from_pem(&own.certificate_pem, &own.key_pem)?;
+    let ca = CertificateAuthority::from_pem(&current.certificate_pem, &current.key_pem)?;
     let now = SystemTime::now();
     let next = if options.finish {
         // Certificates are backdated by an hour to tolerate clock skew.
-        let issued_at = Validity::of(&own.certificate_pem)?.begins + Duration::from_secs(3600);
+        let issued_at = Validity::of(&current.certificate_pem)?.begins + Duration::from_secs(3600);
         let wait = (issued_at + CA_PROPAGATION_DELAY)
             .duration_since(now)
             .unwrap_or_default();
@@ -54,37 +54,41 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
 
     let admin = directory
         .credential("admin")?
-        .context("tls/admin.pem is missing")?;
-    let identity = directory.identity()?.context("server.json is missing")?;
+        .context("tls/admin.pem is missing from the server's data directory")?;
+    let identity = directory
+        .identity()?
+        .context("server.json is missing from the server's data directory")?;
     let client = |servers: Vec<String>| -> Result<Client> {
         let credentials = (admin.certificate_pem.as_str(), admin.key_pem.as_str());
         // The client must trust server certificates from both CAs.
-        let tls = trireme_client::client_config(&own.certificate_pem, Some(credentials))?;
+        let tls = trireme_client::client_config(&current.certificate_pem, Some(credentials))?;
         Ok(Client::new(ClientConfig::new(servers, tls, "trireme"))?)
     };
     let status = client(vec![identity.api_address.clone()])?
         .cluster_status()
         .await?;
     let mut addresses = Vec::new();
-    for one in &status.servers {
-        let server = one
+    for entry in &status.servers {
+        let server = entry
             .server
             .as_ref()
             .context("the cluster status contains a server without a name")?;
         ensure!(
-            one.healthy,
+            entry.healthy,
             "{} is unhealthy ({}), but every server must receive the new CA: start it, or remove it with `trireme \
              member remove`",
             server.name,
-            one.message
+            entry.message
         );
         addresses.push((server.name.clone(), server.api_address.clone()));
     }
-    // Update the local server last, so that the command can be retried until then.
+    // Update the local server last: the new CA is derived from the local one, so a failed command can be retried until
+    // that has changed.
     addresses.sort_by_key(|(_, address)| *address == identity.api_address);
     for (name, address) in addresses {
-        let set = client(vec![address])?;
-        set.set_ca(next.certificate_pem().to_owned(), next.key_pem().to_owned())
+        let server_client = client(vec![address])?;
+        server_client
+            .set_ca(next.certificate_pem().to_owned(), next.key_pem().to_owned())
             .await
             .with_context(|| {
                 format!("failed to update the CA on {name}; try again when it is healthy")

@@ -11,7 +11,7 @@ pub struct Snapshot {
     pub view: View,
     pub revision: String,
     /// Resources that the user is not allowed to read. The explanation ignores them.
-    pub unread: Vec<String>,
+    pub unreadable: Vec<String>,
 }
 
 /// Lists `kinds`. If the user cannot list a namespaced kind cluster-wide, only `namespace` is listed.
@@ -19,7 +19,7 @@ pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> 
     let mut snapshot = Snapshot {
         view: View::new(now()),
         revision: String::new(),
-        unread: Vec::new(),
+        unreadable: Vec::new(),
     };
     for kind in kinds {
         let Some(list) = list(client, kind, namespace, &mut snapshot).await? else {
@@ -33,7 +33,11 @@ pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> 
             snapshot.view.update(kind, Change::Upsert(object))?;
         }
     }
-    if snapshot.unread.iter().any(|it| it == kinds::NODE.plural()) {
+    if snapshot
+        .unreadable
+        .iter()
+        .any(|it| it == kinds::NODE.plural())
+    {
         bail!(
             "failed to explain scheduling: you are not allowed to list nodes; request that permission from an \
              administrator"
@@ -66,8 +70,8 @@ async fn list(
         resource_version: snapshot.revision.clone(),
         ..ListOptions::default()
     };
-    let everywhere = client.list(kind, &options).await;
-    let forbidden = match everywhere {
+    let cluster_wide = client.list(kind, &options).await;
+    let forbidden = match cluster_wide {
         Err(error) if error.is_forbidden() => error,
         // A server of an older release serves fewer kinds.
         Err(error) if error.is_not_found() => return Ok(None),
@@ -91,16 +95,16 @@ async fn list(
 }
 
 impl Snapshot {
-    /// Records an unreadable resource, once: two kinds can have the same name.
+    /// Records an unreadable resource. Duplicates are skipped, because two kinds can have the same plural name.
     fn record_unreadable(&mut self, resource: String) {
-        if !self.unread.contains(&resource) {
-            self.unread.push(resource);
+        if !self.unreadable.contains(&resource) {
+            self.unreadable.push(resource);
         }
     }
 
     /// Returns the footer that lists the unreadable resources.
     pub fn unreadable_footer(&self) -> String {
-        match self.unread.as_slice() {
+        match self.unreadable.as_slice() {
             [] => String::new(),
             unread => format!(
                 "\nIgnored because you are not allowed to read them: {}\n",
@@ -111,7 +115,7 @@ impl Snapshot {
 
     /// Returns the JSON output: the revision, the unreadable resources, and `found` under the key `name`.
     pub fn document(&self, name: &str, found: &impl serde::Serialize) -> Result<Value> {
-        let mut document = json!({"revision": self.revision, "unread": self.unread});
+        let mut document = json!({"revision": self.revision, "unread": self.unreadable});
         document[name] = serde_json::to_value(found)?;
         Ok(document)
     }

@@ -10,16 +10,16 @@ use crate::output::table;
 const MAX_COLUMNS: usize = 5;
 /// Maximum number of nodes listed by name; the rest are counted.
 const MAX_NAMES: usize = 3;
-/// Maximum number of rejection lines. Above it, nodes are grouped without their resource amounts, and one node serves
-/// as the example.
+/// Maximum number of lines that list rejected nodes. If there would be more, nodes are grouped without their resource
+/// amounts, and each group shows one node as an example.
 const MAX_LINES: usize = 12;
 
 /// Formats the scores by plugin: first for the pod's current or next node, then for the best other nodes.
 pub fn scores(explanation: &Explanation) -> String {
-    let own = explanation.node.as_ref().or(explanation.next.as_ref());
+    let assigned = explanation.node.as_ref().or(explanation.next.as_ref());
     let fitting = explanation.nodes.iter().filter(|it| it.reasons.is_empty());
     let (mut shown, others): (Vec<&NodeExplanation>, Vec<&NodeExplanation>) =
-        fitting.partition(|node| Some(&node.node) == own);
+        fitting.partition(|node| Some(&node.node) == assigned);
     shown.extend(others);
     shown.truncate(MAX_COLUMNS);
     let Some(first) = shown.first() else {
@@ -68,13 +68,13 @@ pub fn rejections(explanation: &Explanation) -> String {
     if is_brief {
         groups = grouped(false);
     }
-    let line = |(said, nodes): (&String, &Vec<&NodeExplanation>)| {
+    let line = |(reasons_text, nodes): (&String, &Vec<&NodeExplanation>)| {
         let names: Vec<&str> = nodes.iter().map(|it| it.node.as_str()).collect();
         let example = match is_brief {
             true => format!(" (on {}: {})", names[0], rejection_reasons(nodes[0], true)),
             false => String::new(),
         };
-        format!("  {}: {said}{example}\n", abbreviate_names(&names))
+        format!("  {}: {reasons_text}{example}\n", abbreviate_names(&names))
     };
     let mut lines: Vec<String> = groups.iter().map(line).collect();
     lines.sort();
@@ -82,10 +82,10 @@ pub fn rejections(explanation: &Explanation) -> String {
 }
 
 fn abbreviate_names(names: &[&str]) -> String {
-    let named = names[..names.len().min(MAX_NAMES)].join(", ");
+    let listed = names[..names.len().min(MAX_NAMES)].join(", ");
     match names.len().saturating_sub(MAX_NAMES) {
-        0 => named,
-        more => format!("{named} and {more} more"),
+        0 => listed,
+        more => format!("{listed} and {more} more"),
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
             reasons: vec![Reason {
                 plugin: "NodeResourcesFit",
                 reason: "Insufficient cpu".to_owned(),
-                detail: format!("wants 3, free {free} of 4"),
+                detail: format!("requested 3, free {free} of 4"),
             }],
             scores: Vec::new(),
             total: 0,
@@ -157,12 +157,12 @@ mod tests {
         };
         assert_eq!(
             of(&|number| number % 2),
-            "  n00, n02, n04 and 17 more: Insufficient cpu: wants 3, free 0 of 4\n  \
-             n01, n03, n05 and 17 more: Insufficient cpu: wants 3, free 1 of 4\n"
+            "  n00, n02, n04 and 17 more: Insufficient cpu: requested 3, free 0 of 4\n  \
+             n01, n03, n05 and 17 more: Insufficient cpu: requested 3, free 1 of 4\n"
         );
         assert_eq!(
             of(&|number| number),
-            "  n00, n01, n02 and 37 more: Insufficient cpu (on n00: Insufficient cpu: wants 3, free 0 of 4)\n"
+            "  n00, n01, n02 and 37 more: Insufficient cpu (on n00: Insufficient cpu: requested 3, free 0 of 4)\n"
         );
     }
 }

@@ -18,16 +18,16 @@ pub async fn run(
     namespace: &str,
     output: Format,
 ) -> Result<()> {
-    let mut read = scheduler::required_kinds().to_vec();
+    let mut required_kinds = scheduler::required_kinds().to_vec();
     // Also read the kinds that the manifests may update.
-    read.extend([
+    required_kinds.extend([
         kinds::DEPLOYMENT,
         kinds::STATEFUL_SET,
         kinds::DAEMON_SET,
         kinds::JOB,
         kinds::CONTROLLER_REVISION,
     ]);
-    let mut snapshot = cluster::read(client, &read, namespace).await?;
+    let mut snapshot = cluster::read(client, &required_kinds, namespace).await?;
     let mut classes = manifests.priority_classes;
     match client
         .list(kinds::PRIORITY_CLASS, &ListOptions::default())
@@ -35,7 +35,7 @@ pub async fn run(
     {
         Err(error) if error.is_forbidden() => {
             snapshot
-                .unread
+                .unreadable
                 .push(kinds::PRIORITY_CLASS.plural().to_owned());
         }
         list => classes.extend(list?.items),
@@ -50,11 +50,11 @@ pub async fn run(
     }
     let view = snapshot.view.clone();
     let admit = |pod: &mut Value| prioritize(pod, &classes);
-    let outlooks = scheduler::simulate(view, manifests.objects, &admit)?;
+    let outcomes = scheduler::simulate(view, manifests.objects, &admit)?;
     match output {
         Format::Text => {
-            let outlooks: Vec<String> = outlooks.iter().map(text).collect();
-            print!("{}", outlooks.join("\n"));
+            let outcomes: Vec<String> = outcomes.iter().map(text).collect();
+            print!("{}", outcomes.join("\n"));
             if !manifests.others.is_empty() {
                 println!("\nNot evaluated: {}", manifests.others.join(", "));
             }
@@ -65,7 +65,7 @@ pub async fn run(
             );
         }
         Format::Json => {
-            let mut document = snapshot.document("objects", &outlooks)?;
+            let mut document = snapshot.document("objects", &outcomes)?;
             document["notLookedAt"] = manifests.others.into();
             println!("{document:#}");
         }
@@ -76,16 +76,16 @@ pub async fn run(
 /// Returns the `priorityClassName` of a pod or of a workload's pod template.
 fn priority_class_name(object: &Value) -> &str {
     let spec = &object["spec"];
-    let of_pods = spec.pointer("/template/spec").unwrap_or(spec);
-    of_pods["priorityClassName"].as_str().unwrap_or_default()
+    let pod_spec = spec.pointer("/template/spec").unwrap_or(spec);
+    pod_spec["priorityClassName"].as_str().unwrap_or_default()
 }
 
 /// Sets a pod's priority and preemption policy from its PriorityClass, like the Priority admission plugin.
 fn prioritize(pod: &mut Value, classes: &[Value]) {
-    let named = priority_class_name(pod);
-    let class = classes.iter().find(|class| match named {
+    let class_name = priority_class_name(pod);
+    let class = classes.iter().find(|class| match class_name {
         "" => class["globalDefault"] == true,
-        named => meta::name(class) == named,
+        class_name => meta::name(class) == class_name,
     });
     let Some(class) = class else { return };
     pod["spec"]["priority"] = class["value"].clone();
@@ -101,16 +101,16 @@ fn count(pods: usize) -> String {
     }
 }
 
-fn text(outlook: &Outcome) -> String {
+fn text(outcome: &Outcome) -> String {
     let mut by_node: BTreeMap<&str, usize> = BTreeMap::new();
-    for node in outlook.pods.iter().filter_map(|pod| pod.node.as_deref()) {
+    for node in outcome.pods.iter().filter_map(|pod| pod.node.as_deref()) {
         *by_node.entry(node).or_default() += 1;
     }
     let placed = by_node
         .iter()
         .map(|(node, pods)| format!("{} on {node}", count(*pods)));
     let mut placements: Vec<String> = placed.collect();
-    let waiting = outlook.pods.iter().filter(|pod| pod.node.is_none()).count();
+    let waiting = outcome.pods.iter().filter(|pod| pod.node.is_none()).count();
     if waiting > 0 {
         placements.push(format!("{} without a node", count(waiting)));
     }
@@ -119,19 +119,19 @@ fn text(outlook: &Outcome) -> String {
     }
     let mut text = format!(
         "{} {}: {}\n",
-        outlook.kind,
-        outlook.object,
+        outcome.kind,
+        outcome.object,
         placements.join(", ")
     );
     let preempts = |pod: &&PodOutcome| !pod.in_place_of.is_empty();
-    for pod in outlook.pods.iter().filter(preempts) {
+    for pod in outcome.pods.iter().filter(preempts) {
         let victims = pod.in_place_of.join(", ");
         text.push_str(&format!(
             "  {} preempts {victims} (lower priority)\n",
             pod.pod
         ));
     }
-    if let Some(obstacle) = &outlook.obstacle {
+    if let Some(obstacle) = &outcome.obstacle {
         let message = obstacle
             .message
             .as_deref()
@@ -155,14 +155,14 @@ mod tests {
             node: Some(node.to_owned()),
             in_place_of: in_place_of.iter().map(|it| (*it).to_owned()).collect(),
         };
-        let outlook = Outcome {
+        let outcome = Outcome {
             kind: "Deployment".to_owned(),
             object: "default/web".to_owned(),
             pods: vec![pod("a", &[]), pod("b", &["default/old"]), pod("a", &[])],
             obstacle: None,
         };
         assert_eq!(
-            text(&outlook),
+            text(&outcome),
             "Deployment default/web: 2 pods on a, 1 pod on b\n  default/web-1 preempts default/old (lower priority)\n"
         );
     }

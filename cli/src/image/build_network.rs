@@ -85,17 +85,17 @@ pub async fn create(directory: &Path) -> Result<BuildNetwork> {
     network.forwarding_was_on = Some(topology::share_uplink(&network.table(), cidr(gateway)?)?);
     network.write(directory)?;
     firewall::admit_as(&network.comment(), cidr(gateway)?.subnet(), gateway)?;
-    let own = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-    let (resolv_conf, resolver) = match without_loopback_nameservers(&own) {
+    let host_resolv_conf = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
+    let (resolv_conf, resolver) = match without_loopback_nameservers(&host_resolv_conf) {
         Some(text) => (text, None),
         None => {
             let config = ServerConfig {
                 address: SocketAddr::from((gateway, 53)),
-                upstreams: upstreams(&own, gateway),
+                upstreams: upstreams(&host_resolv_conf, gateway),
             };
             // No cluster records: every query is forwarded.
-            let nothing = Arc::new(Snapshot::new("cluster.local", Vec::new()));
-            let (_, names) = tokio::sync::watch::channel(nothing);
+            let empty_snapshot = Arc::new(Snapshot::new("cluster.local", Vec::new()));
+            let (_, names) = tokio::sync::watch::channel(empty_snapshot);
             let server = Server::start(config, names).await?;
             (format!("nameserver {gateway}\n"), Some(server))
         }
@@ -166,11 +166,11 @@ fn without_loopback_nameservers(resolv_conf: &str) -> Option<String> {
         address.is_ok_and(|address| address.is_loopback())
     };
     let lines = resolv_conf.lines();
-    let kept: Vec<&str> = lines
+    let remaining: Vec<&str> = lines
         .filter(|line| !resolver(line).as_ref().is_some_and(is_loopback))
         .collect();
-    let any = kept.iter().any(|line| resolver(line).is_some());
-    any.then(|| kept.join("\n") + "\n")
+    let any = remaining.iter().any(|line| resolver(line).is_some());
+    any.then(|| remaining.join("\n") + "\n")
 }
 
 #[cfg(test)]

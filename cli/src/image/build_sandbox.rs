@@ -40,12 +40,12 @@ pub struct BuildSandbox {
     resources: OnceCell<SandboxResources>,
     /// True while a step is starting or running. An interrupted step stops by itself.
     busy: AtomicBool,
-    screen: Mutex<Console>,
+    console: Mutex<Console>,
 }
 
 /// Sandbox resources, created for the first `RUN` step of a build.
 struct SandboxResources {
-    own: StagingDir,
+    staging_dir: StagingDir,
     runtime: Runtime,
     sandbox: PodSandbox,
     network: BuildNetwork,
@@ -91,7 +91,7 @@ impl BuildSandbox {
             shutdown,
             resources: OnceCell::new(),
             busy: AtomicBool::new(false),
-            screen: Mutex::default(),
+            console: Mutex::default(),
         }
     }
 
@@ -99,15 +99,15 @@ impl BuildSandbox {
         self.busy.load(Ordering::Relaxed)
     }
 
-    fn screen(&self) -> std::sync::MutexGuard<'_, Console> {
-        self.screen.lock().unwrap_or_else(|e| e.into_inner())
+    fn console(&self) -> std::sync::MutexGuard<'_, Console> {
+        self.console.lock().unwrap_or_else(|e| e.into_inner())
     }
 
     /// Stops all containers and removes all mounts.
     pub async fn close(self) -> Result<()> {
-        self.screen().end_line();
+        self.console().end_line();
         match self.resources.into_inner() {
-            Some(resources) => tear_down(&resources.runtime, resources.own).await,
+            Some(resources) => tear_down(&resources.runtime, resources.staging_dir).await,
             None => Ok(()),
         }
     }
@@ -122,18 +122,18 @@ impl BuildSandbox {
                 );
             }
             clean_up_abandoned(&self.directory).await?;
-            let own = StagingDir::new(&self.directory)?;
-            let runtime = runtime(own.path()).await?;
-            match prepare(&runtime, own.path()).await {
+            let staging_dir = StagingDir::new(&self.directory)?;
+            let runtime = runtime(staging_dir.path()).await?;
+            match prepare(&runtime, staging_dir.path()).await {
                 Ok((sandbox, uplink)) => Ok(SandboxResources {
-                    own,
+                    staging_dir,
                     runtime,
                     sandbox,
                     network: uplink,
                     count: AtomicU64::new(0),
                 }),
                 Err(error) => {
-                    tear_down(&runtime, own).await?;
+                    tear_down(&runtime, staging_dir).await?;
                     Err(error)
                 }
             }
@@ -174,12 +174,12 @@ impl BuildSandbox {
         if let Some(error) = exit.error {
             bail!("{error}");
         }
-        let own = spec.mounts.iter().map(|mount| &mount.destination);
-        let own = own.filter_map(|path| path.strip_prefix("/").ok());
+        let staging_dir = spec.mounts.iter().map(|mount| &mount.destination);
+        let staging_dir = staging_dir.filter_map(|path| path.strip_prefix("/").ok());
         Ok(RunResult {
             exit_code: exit.exit_code,
             changes: resources.runtime.upper_dir(&id),
-            mounted: own
+            mounted: staging_dir
                 .map(Path::to_path_buf)
                 .chain(MOUNTED.map(PathBuf::from))
                 .collect(),
@@ -189,7 +189,7 @@ impl BuildSandbox {
     fn show(&self, tail: &mut Tail, log: &Path) -> Result<()> {
         let text = tail.read(log).context("failed to read the step's output")?;
         if !text.is_empty() {
-            self.screen().print_output(&text);
+            self.console().print_output(&text);
         }
         Ok(())
     }
@@ -211,7 +211,7 @@ impl SandboxResources {
             recursive_read_only: false,
             propagation: Default::default(),
         };
-        let file = |name: &str| mount(&format!("/etc/{name}"), self.own.path().join(name));
+        let file = |name: &str| mount(&format!("/etc/{name}"), self.staging_dir.path().join(name));
         let mut env = request.env;
         let mut set = |name: &str, value: &str| {
             if !env.iter().any(|(known, _)| known == name) {
@@ -257,7 +257,7 @@ impl SandboxResources {
             selinux: Default::default(),
             sysctls: Default::default(),
             log: LogSpec {
-                path: self.own.path().join(format!("{id}.log")),
+                path: self.staging_dir.path().join(format!("{id}.log")),
                 max_bytes: LOG_MAX_BYTES,
                 max_files: 1,
             },
@@ -272,32 +272,32 @@ impl BuildExecutor for BuildSandbox {
     ) -> Pin<Box<dyn Future<Output = Result<RunResult, RunError>> + Send + '_>> {
         Box::pin(async move {
             self.busy.store(true, Ordering::Relaxed);
-            let ran = async { self.run_in(self.resources().await?, request).await };
-            let ran = ran.await.map_err(|error| RunError(format!("{error:#}")));
+            let result = async { self.run_in(self.resources().await?, request).await };
+            let result = result.await.map_err(|error| RunError(format!("{error:#}")));
             self.busy.store(false, Ordering::Relaxed);
-            ran
+            result
         })
     }
 
     fn on_progress(&self, progress: Progress<'_>) {
-        let mut screen = self.screen();
+        let mut console = self.console();
         match progress {
             Progress::StepStarted {
                 step,
                 steps,
                 instruction,
             } => {
-                screen.print(&format!("[{step}/{steps}] {instruction}"));
-                screen.in_heading = true;
+                console.print(&format!("[{step}/{steps}] {instruction}"));
+                console.in_heading = true;
             }
-            Progress::Pulling { image } => screen.print_output(&format!("pulling {image}\n")),
+            Progress::Pulling { image } => console.print_output(&format!("pulling {image}\n")),
             Progress::StepFinished { cached: found } => {
-                if found && screen.in_heading {
-                    screen.print("  (cached)");
+                if found && console.in_heading {
+                    console.print("  (cached)");
                 }
-                screen.end_line();
+                console.end_line();
             }
-            Progress::Warning(text) => screen.print_output(&format!("warning: {text}\n")),
+            Progress::Warning(text) => console.print_output(&format!("warning: {text}\n")),
         }
     }
 }
@@ -325,14 +325,14 @@ impl Tail {
         self.offset += file.read_to_end(&mut self.partial_line)? as u64;
         let end = self.partial_line.iter().rposition(|byte| *byte == b'\n');
         let rest = self.partial_line.split_off(end.map_or(0, |end| end + 1));
-        let whole = std::mem::replace(&mut self.partial_line, rest);
+        let complete_lines = std::mem::replace(&mut self.partial_line, rest);
         let mut text = String::new();
-        for line in String::from_utf8_lossy(&whole).lines() {
+        for line in String::from_utf8_lossy(&complete_lines).lines() {
             // Fields: timestamp, stream, full or partial line tag, and content.
             let mut parts = line.splitn(4, ' ').skip(2);
-            let is_whole = parts.next() == Some("F");
+            let is_full_line = parts.next() == Some("F");
             text.push_str(parts.next().unwrap_or_default());
-            if is_whole {
+            if is_full_line {
                 text.push('\n');
             }
         }
@@ -382,7 +382,7 @@ async fn prepare(runtime: &Runtime, directory: &Path) -> Result<(PodSandbox, Bui
 }
 
 /// Stops and removes everything that a build created.
-async fn tear_down(runtime: &Runtime, own: StagingDir) -> Result<()> {
+async fn tear_down(runtime: &Runtime, staging_dir: StagingDir) -> Result<()> {
     let all = async {
         for container in runtime.list()? {
             runtime.delete(&container.id).await?;
@@ -390,12 +390,12 @@ async fn tear_down(runtime: &Runtime, own: StagingDir) -> Result<()> {
         runtime.remove_sandbox(POD).await?;
         runtime.remove_cgroups()?;
         remove_empty_parents();
-        build_network::remove(own.path())
+        build_network::remove(staging_dir.path())
     };
     let result = all.await;
     if result.is_err() {
         // Keep the directory: the next build needs its records to retry the cleanup.
-        std::mem::forget(own);
+        std::mem::forget(staging_dir);
     }
     result
 }
@@ -403,12 +403,12 @@ async fn tear_down(runtime: &Runtime, own: StagingDir) -> Result<()> {
 /// Cleans up after builds that were killed.
 async fn clean_up_abandoned(directory: &Path) -> Result<()> {
     let mut result = Ok(());
-    for left in StagingDir::abandoned(directory)? {
-        let path = left.path().to_path_buf();
+    for abandoned in StagingDir::abandoned(directory)? {
+        let path = abandoned.path().to_path_buf();
         let removed = match runtime(&path).await {
-            Ok(runtime) => tear_down(&runtime, left).await,
+            Ok(runtime) => tear_down(&runtime, abandoned).await,
             Err(error) => {
-                std::mem::forget(left);
+                std::mem::forget(abandoned);
                 Err(error)
             }
         };

@@ -60,9 +60,9 @@ pub struct ImageUsage {
 
 impl LocalStores {
     pub async fn find(flags: &StoreFlags) -> Result<Self> {
-        let given = flags.data.as_deref();
-        let node = given.unwrap_or(Path::new(DEFAULT_NODE_DIRECTORY));
-        let (directory, nodes, registries) = if let Some(state) = local_up(given)? {
+        let data_flag = flags.data.as_deref();
+        let node = data_flag.unwrap_or(Path::new(DEFAULT_NODE_DIRECTORY));
+        let (directory, nodes, registries) = if let Some(state) = local_up(data_flag)? {
             let nodes = data_of_nodes(&state);
             (images_of(&state)?, nodes, state.registries)
         } else if node.join("node.json").is_file() {
@@ -71,7 +71,7 @@ impl LocalStores {
         } else {
             // No cluster exists yet. `trireme up` later shares the images in this directory with its nodes.
             (
-                given
+                data_flag
                     .unwrap_or(Path::new(DEFAULT_UP_DIRECTORY))
                     .join("images"),
                 Vec::new(),
@@ -193,7 +193,8 @@ pub async fn share_with_node(name: &str, data: &Path) -> Result<()> {
     .await
 }
 
-/// Deletes the image store in `directory`. Other files there are kept, and then so is the directory.
+/// Deletes the image store in `directory`. Unrelated files are kept, and the directory is only removed if it ends up
+/// empty.
 pub fn remove_store(directory: &Path) -> Result<()> {
     if !directory.join("layers").is_dir() || !directory.join("unfinished").is_dir() {
         return Ok(());

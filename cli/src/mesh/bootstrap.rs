@@ -28,7 +28,7 @@ const RECONNECT_MS: u32 = 2_000;
 #[command(group = clap::ArgGroup::new("program").required(true).args(["envoy", "grpc"]))]
 pub struct Options {
     #[command(flatten)]
-    place: ClusterFlags,
+    cluster: ClusterFlags,
     /// Print a bootstrap configuration for Envoy, as YAML
     #[arg(long)]
     envoy: bool,
@@ -93,7 +93,7 @@ struct NodeIdentity {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let connection = options.place.connect()?;
+    let connection = options.cluster.connect()?;
     let client = connection.client()?;
     let namespace = connection.namespace(options.namespace.as_deref());
     let servers = if options.server.is_empty() {
@@ -101,14 +101,14 @@ pub async fn run(options: Options) -> Result<()> {
     } else {
         options.server.clone()
     };
-    let member = member(&client, &options, &namespace).await?;
+    let node = node_identity(&client, &options, &namespace).await?;
     if options.grpc {
-        let bootstrap = grpc(&options, &servers, &member);
+        let bootstrap = grpc(&options, &servers, &node);
         println!("{}", serde_json::to_string_pretty(&bootstrap)?);
         return Ok(());
     }
     let ca = connection.ca_pem().await?;
-    let bootstrap = envoy(&options, &servers, &member, &ca)?;
+    let bootstrap = envoy(&options, &servers, &node, &ca)?;
     print!("{}", serde_yaml_ng::to_string(&bootstrap)?);
     Ok(())
 }
@@ -126,7 +126,11 @@ async fn servers(client: &Client) -> Result<Vec<String>> {
     Ok(addresses)
 }
 
-async fn member(client: &Client, options: &Options, namespace: &str) -> Result<NodeIdentity> {
+async fn node_identity(
+    client: &Client,
+    options: &Options,
+    namespace: &str,
+) -> Result<NodeIdentity> {
     let node_type = if options.router { "router" } else { "sidecar" };
     let (name, workload, address, account, labels, node_name) = match &options.pod {
         Some(name) => {
@@ -222,7 +226,7 @@ async fn labels(
     Ok(labels)
 }
 
-fn envoy(options: &Options, servers: &[String], member: &NodeIdentity, ca: &str) -> Result<Value> {
+fn envoy(options: &Options, servers: &[String], node: &NodeIdentity, ca: &str) -> Result<Value> {
     let api_type = match options.protocol {
         Protocol::Delta => "DELTA_GRPC",
         Protocol::StateOfTheWorld => "GRPC",
@@ -234,9 +238,9 @@ fn envoy(options: &Options, servers: &[String], member: &NodeIdentity, ca: &str)
     let ads = json!({ "ads": {}, "resource_api_version": "V3" });
     Ok(json!({
         "node": {
-            "id": member.id,
-            "cluster": member.workload,
-            "metadata": member.metadata,
+            "id": node.id,
+            "cluster": node.workload,
+            "metadata": node.metadata,
         },
         "admin": { "address": { "socket_address": {
             "address": "127.0.0.1",
@@ -302,7 +306,7 @@ fn target(servers: &[String]) -> Result<String> {
     Ok(format!("ipv4:{}", v4.join(",")))
 }
 
-fn grpc(options: &Options, servers: &[String], member: &NodeIdentity) -> Value {
+fn grpc(options: &Options, servers: &[String], node: &NodeIdentity) -> Value {
     let tls = json!({
         "type": "tls",
         "config": { "ca_certificate_file": options.ca_file },
@@ -321,9 +325,9 @@ fn grpc(options: &Options, servers: &[String], member: &NodeIdentity) -> Value {
     json!({
         "xds_servers": servers.collect::<Vec<Value>>(),
         "node": {
-            "id": member.id,
-            "cluster": member.workload,
-            "metadata": member.metadata,
+            "id": node.id,
+            "cluster": node.workload,
+            "metadata": node.metadata,
         },
     })
 }

@@ -34,7 +34,7 @@ pub struct Options {
     #[arg(long, short)]
     namespace: Option<String>,
     #[command(flatten)]
-    place: ClusterFlags,
+    cluster: ClusterFlags,
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
@@ -46,7 +46,7 @@ pub async fn run(options: Options) -> Result<()> {
         !name.contains('/'),
         "invalid argument {name:?}: expected pod/NAME"
     );
-    let connection = options.place.connect()?;
+    let connection = options.cluster.connect()?;
     let client = connection.client()?;
     let namespace = &connection.namespace(options.namespace.as_deref());
     let pod = client.get(kinds::POD, namespace, name).await?;
@@ -75,7 +75,7 @@ pub async fn run(options: Options) -> Result<()> {
         .context("timed out")
         .and_then(|it| it)
         .with_context(|| format!("failed to query the proxy of pod {namespace}/{name}"))?;
-    let of = |secret: &str, field: &str| -> Vec<Value> {
+    let certificates = |secret: &str, field: &str| -> Vec<Value> {
         let all = reply["certificates"].as_array().into_iter().flatten();
         all.filter_map(|it| it[field].as_array())
             .flatten()
@@ -83,7 +83,10 @@ pub async fn run(options: Options) -> Result<()> {
             .cloned()
             .collect()
     };
-    let (chain, roots) = (of("default", "cert_chain"), of("ROOTCA", "ca_cert"));
+    let (chain, roots) = (
+        certificates("default", "cert_chain"),
+        certificates("ROOTCA", "ca_cert"),
+    );
     let identity = chain
         .first()
         .and_then(|it| it["subject_alt_names"][0]["uri"].as_str());
@@ -106,9 +109,9 @@ pub async fn run(options: Options) -> Result<()> {
         ("signed by", &chain[1..]),
         ("trusts", &roots[..]),
     ] {
-        for one in all {
+        for certificate in all {
             let [serial, from, until] = ["serial_number", "valid_from", "expiration_time"]
-                .map(|it| one[it].as_str().unwrap_or("?"));
+                .map(|it| certificate[it].as_str().unwrap_or("?"));
             println!("{label:<12} {serial}, valid from {from} until {until}");
         }
     }
@@ -159,7 +162,7 @@ async fn open(
     let stream = connection.open_http1(server).await?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let _driven =
+    let _connection_task =
         tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades()));
     let request = http::Request::get(path)
         .header("host", server)
@@ -189,8 +192,11 @@ async fn open(
 }
 
 /// Reads WebSocket messages until the server closes the connection. The first byte of each message is its channel.
-/// Returns the data of the `wanted` channel and that of all other channels.
-async fn read_channels(socket: impl AsyncRead + Unpin, wanted: u8) -> Result<(Vec<u8>, Vec<u8>)> {
+/// Returns the data of `output_channel` and the data of all other channels.
+async fn read_channels(
+    socket: impl AsyncRead + Unpin,
+    output_channel: u8,
+) -> Result<(Vec<u8>, Vec<u8>)> {
     let mut socket = socket.take(MAX_RESPONSE_BYTES as u64);
     let (mut output, mut errors) = (Vec::new(), Vec::new());
     while let Ok(frame_type) = socket.read_u8().await
@@ -204,7 +210,9 @@ async fn read_channels(socket: impl AsyncRead + Unpin, wanted: u8) -> Result<(Ve
         let mut message = Vec::new();
         (&mut socket).take(length).read_to_end(&mut message).await?;
         match (frame_type, message.split_first()) {
-            (BINARY, Some((channel, text))) if *channel == wanted => output.extend_from_slice(text),
+            (BINARY, Some((channel, text))) if *channel == output_channel => {
+                output.extend_from_slice(text)
+            }
             (BINARY, Some((_, text))) => errors.extend_from_slice(text),
             _ => {}
         }

@@ -15,7 +15,7 @@ use crate::connect::ClusterFlags;
 #[derive(Args, Debug)]
 pub struct Scope {
     #[command(flatten)]
-    place: ClusterFlags,
+    cluster: ClusterFlags,
     /// Namespace to observe [default: the context's namespace]
     #[arg(long, short)]
     namespace: Option<String>,
@@ -31,8 +31,8 @@ pub struct Target {
 }
 
 pub fn target(text: &str) -> Result<Target> {
-    let named = text.split_once('/').filter(|(_, name)| !name.is_empty());
-    let (kind, name) = named.context("expected KIND/NAME, such as deploy/web")?;
+    let parts = text.split_once('/').filter(|(_, name)| !name.is_empty());
+    let (kind, name) = parts.context("expected KIND/NAME, such as deploy/web")?;
     let kind = match kind {
         "deploy" | "deployment" | "deployments" => kinds::DEPLOYMENT,
         "sts" | "statefulset" | "statefulsets" => kinds::STATEFUL_SET,
@@ -59,7 +59,7 @@ impl Scope {
     /// Returns an observer for the target. Fails if the target does not exist, which would otherwise look like an
     /// absence of traffic.
     pub async fn observer(self, target: Option<&Target>) -> Result<Observer> {
-        let connection = self.place.connect()?;
+        let connection = self.cluster.connect()?;
         let client = connection.client()?;
         let namespace = connection.namespace(self.namespace.as_deref());
         let found = match target {
@@ -112,11 +112,11 @@ impl Observer {
     }
 
     /// Returns a peer's display name, qualified with its namespace if that is not the observed one.
-    pub fn name(&self, party: &Party) -> String {
-        match party.name.as_str() {
+    pub fn name(&self, peer: &Party) -> String {
+        match peer.name.as_str() {
             "" => "-".to_owned(),
-            name if party.namespace == self.namespace => name.to_owned(),
-            name => format!("{name}.{}", party.namespace),
+            name if peer.namespace == self.namespace => name.to_owned(),
+            name => format!("{name}.{}", peer.namespace),
         }
     }
 }

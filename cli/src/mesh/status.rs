@@ -14,7 +14,7 @@ const COLUMNS: [&str; 4] = ["CDS", "LDS", "EDS", "RDS"];
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    place: ClusterFlags,
+    cluster: ClusterFlags,
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
@@ -61,7 +61,7 @@ struct Kind {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let reply = options.place.client()?.mesh_status(false).await?;
+    let reply = options.cluster.client()?.mesh_status(false).await?;
     let status = status(reply);
     match options.output {
         Format::Json => println!("{}", serde_json::to_string_pretty(&status)?),

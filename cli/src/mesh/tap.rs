@@ -103,8 +103,9 @@ fn line(observer: &Observer, call: &Call) -> String {
         outcome,
         ..
     } = call;
-    let began = jiff::Timestamp::from_microsecond(call.start_unix_us as i64).unwrap_or_default();
-    let began = began.to_zoned(jiff::tz::TimeZone::system());
+    let start_time =
+        jiff::Timestamp::from_microsecond(call.start_unix_us as i64).unwrap_or_default();
+    let start_time = start_time.to_zoned(jiff::tz::TimeZone::system());
     let [from, to] = [&way.source, &way.destination].map(|party| {
         match party.name.is_empty() && !call.address.is_empty() {
             true => call.address.clone(),
@@ -113,7 +114,7 @@ fn line(observer: &Observer, call: &Call) -> String {
     });
     let mut line = format!(
         "{} {} {from} -> {to}  {method} {authority}{path}  {outcome}  {}",
-        began.strftime("%T%.3f"),
+        start_time.strftime("%T%.3f"),
         if way.inbound { "in " } else { "out" },
         duration(call.duration_us as f64 / 1e3),
     );

@@ -95,9 +95,9 @@ fn cells(observer: &Observer, row: &Row) -> Vec<String> {
         // Round down, so that 100 % means no failures.
         format!("{:.1}%", (success(row) * 1e3).floor() / 10.0),
     ];
-    cells.extend(QUANTILES.map(|share| {
+    cells.extend(QUANTILES.map(|quantile| {
         row.counts
-            .quantile_ms(share)
+            .quantile_ms(quantile)
             .map_or("-".to_owned(), duration)
     }));
     cells
@@ -117,11 +117,11 @@ fn text(observer: &Observer, traffic: &Traffic) -> String {
         seconds => format!("{}\nIn the last {seconds} s\n", table(&HEADINGS, &rows)),
     };
     for host in &traffic.ejected {
-        let (by, of) = (
+        let (source, destination) = (
             observer.name(&host.way.source),
             observer.name(&host.way.destination),
         );
-        text += &format!("{by} has ejected {} of {of}\n", host.address);
+        text += &format!("{source} has ejected {} of {destination}\n", host.address);
     }
     if traffic.full {
         text +=
@@ -137,8 +137,8 @@ fn document(traffic: &Traffic) -> Value {
         route["rate"] = row.rate.into();
         route["success"] = success(row).into();
         route["outcomes"] = json!(row.counts.outcomes);
-        for share in QUANTILES {
-            route[format!("p{:.0}_ms", share * 100.0)] = row.counts.quantile_ms(share).into();
+        for quantile in QUANTILES {
+            route[format!("p{:.0}_ms", quantile * 100.0)] = row.counts.quantile_ms(quantile).into();
         }
         route
     });

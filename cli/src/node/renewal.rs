@@ -62,8 +62,8 @@ impl Renewal {
         self.identity.clone()
     }
 
-    /// Renews the certificate if it expired while the node was offline. No server would authenticate the node
-    /// otherwise.
+    /// Renews the certificate if it expired while the node was offline, because servers reject an expired client
+    /// certificate.
     pub async fn renew_if_expired(&self, shutdown: &CancellationToken) -> Result<()> {
         while self.identity.validity().is_expired(SystemTime::now()) {
             tracing::warn!("the node certificate has expired; requesting a new one");

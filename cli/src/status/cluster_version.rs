@@ -1,4 +1,5 @@
-//! What all servers have agreed to understand, and what keeps them from more: `docs/operations/upgrades.md` tells what follows.
+//! Cluster version in `trireme status`: the version that all servers have agreed on, and the servers that block
+//! finalizing an upgrade. See `docs/operations/upgrades.md`.
 
 use serde::Serialize;
 use trireme_proto::v1::{ServerStatus, StatusReply};

@@ -5,7 +5,7 @@ use serde_json::Value;
 use trireme_client::Client;
 use trireme_model::kinds;
 
-use super::ready::{self, until};
+use super::ready::{self, poll_until};
 use super::state::State;
 
 const NAMESPACE: &str = "istio-system";
@@ -25,7 +25,7 @@ pub async fn wait(
     }
     ready::deployment(client, state, (NAMESPACE, NAME), report).await?;
     let mut address = None;
-    until(state, async || {
+    poll_until(state, async || {
         let Ok(service) = client.get(kinds::SERVICE, NAMESPACE, NAME).await else {
             return Ok(Some(format!(
                 "service {NAMESPACE}/{NAME} does not exist yet"

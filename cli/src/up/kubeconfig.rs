@@ -1,6 +1,7 @@
-//! The kubeconfig of `trireme up`: a server's, with the local load balancer as its address.
+//! The kubeconfig of `trireme up`: a copy of a server's kubeconfig that points to the local load balancer.
 //!
-//! Users point `KUBECONFIG` at this file, so kubectl adds clusters and contexts to it. Updates keep those.
+//! Users point `KUBECONFIG` at this file, so kubectl adds clusters and contexts to it. Updates preserve those
+//! additions.
 
 use std::path::Path;
 
@@ -41,17 +42,18 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     };
     let (mut document, source) = (before.clone(), read(source)?);
     let (cluster, user) = (&source["clusters"][0], &source["users"][0]);
-    let Some(own) = entry_fields(&mut document, "cluster", &cluster["name"]) else {
+    let Some(fields) = entry_fields(&mut document, "cluster", &cluster["name"]) else {
         return Ok(());
     };
-    // kubectl replaces entries of the same name when it imports another Trireme cluster.
-    if own["server"] != url(api_port) {
+    // The entry describes another cluster: kubectl replaces entries of the same name when it imports another Trireme
+    // cluster. Leave it unchanged.
+    if fields["server"] != url(api_port) {
         return Ok(());
     }
-    update(own, &cluster["cluster"], "certificate-authority-data");
-    if let Some(own) = entry_fields(&mut document, "user", &user["name"]) {
-        update(own, &user["user"], "client-certificate-data");
-        update(own, &user["user"], "client-key-data");
+    update(fields, &cluster["cluster"], "certificate-authority-data");
+    if let Some(fields) = entry_fields(&mut document, "user", &user["name"]) {
+        update(fields, &user["user"], "client-certificate-data");
+        update(fields, &user["user"], "client-key-data");
     }
     match document == before {
         true => Ok(()),
@@ -135,7 +137,7 @@ mod tests {
         edited["clusters"][1]["cluster"]["server"] = "https://127.0.0.1:7".into();
         assert_eq!(read(&file).unwrap(), edited);
 
-        // The entries now describe another cluster.
+        // With another port, the entries do not belong to this cluster, so the refresh must leave them unchanged.
         issue("newer");
         refresh(&file, &source, 8).unwrap();
         assert_eq!(read(&file).unwrap(), edited);

@@ -87,10 +87,10 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         std::fs::create_dir_all(&data)?;
     }
     let _lock = state::lock(&data)?;
-    let known = State::load(&data)?;
+    let existing = State::load(&data)?;
     // An interrupted start removes the cluster only if all of its state is from this run.
-    let is_new = known.is_none() && !down::check_new_cluster(&data)?;
-    let mut state = match known {
+    let is_new = existing.is_none() && !down::check_new_cluster(&data)?;
+    let mut state = match existing {
         Some(state) => {
             check_size(&options, &data, &state)?;
             network::reclaim(&state, &data)?;
@@ -108,7 +108,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             )?
         }
     };
-    for (given, saved) in [
+    for (flag, saved) in [
         (&options.registries, &mut state.registries),
         (&options.resolv_conf, &mut state.resolv_conf),
         (
@@ -116,7 +116,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             &mut state.authentication_config,
         ),
     ] {
-        if let Some(path) = given {
+        if let Some(path) = flag {
             *saved = Some(path.canonicalize()?);
         }
     }
@@ -146,7 +146,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
 fn check_size(options: &Options, data: &std::path::Path, state: &State) -> Result<()> {
     let (servers, nodes) = (state.servers().count(), state.nodes().count());
     let differs =
-        |wanted: Option<u8>, actual: usize| wanted.is_some_and(|n| usize::from(n) != actual);
+        |requested: Option<u8>, actual: usize| requested.is_some_and(|n| usize::from(n) != actual);
     if differs(options.servers, servers) || differs(options.nodes, nodes) {
         let data = data.display();
         bail!(
@@ -158,8 +158,8 @@ fn check_size(options: &Options, data: &std::path::Path, state: &State) -> Resul
 }
 
 async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> Result<()> {
-    let begin = Instant::now();
-    let report = |text: String| println!("{:>5.1} s  {text}", begin.elapsed().as_secs_f64());
+    let start_time = Instant::now();
+    let report = |text: String| println!("{:>5.1} s  {text}", start_time.elapsed().as_secs_f64());
     network::connect(state)?;
     let subnet = network::subnets(state)?;
     network::share_uplink(state)?;
@@ -184,10 +184,10 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         .collect();
     // Prefer a server that still has its state. One that lost its directory must join the others, or it would bootstrap
     // a second cluster.
-    let known = state
+    let existing = state
         .servers()
         .find(|machine| machine.data.join("server.json").exists());
-    let first = known.or_else(|| state.servers().next());
+    let first = existing.or_else(|| state.servers().next());
     let first = first.context("the cluster state lists no servers")?.clone();
     let servers: Vec<String> = state
         .servers()
@@ -268,7 +268,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
             report(format!("gateway: istio-ingressgateway is serving at {url}"));
         }
     }
-    let seconds = begin.elapsed().as_secs_f64();
+    let seconds = start_time.elapsed().as_secs_f64();
     let summary = status::collect_status(&client, Some(state)).await?;
     println!("\n{}", status::text(&summary));
     if let Some(url) = gateway {

@@ -38,7 +38,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
     let number = free_subnet()?;
     let id = format!("t{number}");
     let gateway = Ipv4Addr::new(SUBNET_PREFIX[0], SUBNET_PREFIX[1], number, 1);
-    let of_ipv6 = |host: u8| {
+    let ipv6_address = |host: u8| {
         Ipv6Addr::new(
             SUBNET_PREFIX_IPV6,
             0,
@@ -52,7 +52,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
     };
     let (first, second) = pod_cidrs.split_once(',').unwrap_or((pod_cidrs, ""));
     let ipv6 = first.contains(':').then(|| Ipv6 {
-        gateway: of_ipv6(1),
+        gateway: ipv6_address(1),
         alone: second.is_empty(),
         forwarding_was_on: None,
     });
@@ -80,7 +80,10 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
             let [a, b, c, _] = gateway.octets();
             let ipv4 = Ipv4Addr::new(a, b, c, first + index);
             let (address, second) = match ipv6 {
-                Some(ipv6) => (of_ipv6(first + index).into(), (!ipv6.alone).then_some(ipv4)),
+                Some(ipv6) => (
+                    ipv6_address(first + index).into(),
+                    (!ipv6.alone).then_some(ipv4),
+                ),
                 None => (ipv4.into(), None),
             };
             state.machines.push(Machine {
@@ -213,25 +216,28 @@ pub fn share_uplink(state: &mut State) -> Result<()> {
     let others: Vec<State> = others(state).collect();
     if let Some(gateway) = ipv4_gateway(state) {
         let was_on = topology::share_uplink(&table, cidr(gateway)?)?;
-        let for_others = others
+        let enabled_for_others = others
             .iter()
             .any(|other| other.forwarding_was_on == Some(false));
-        state.forwarding_was_on.get_or_insert(was_on && !for_others);
+        state
+            .forwarding_was_on
+            .get_or_insert(was_on && !enabled_for_others);
     }
     if let Some(ipv6) = &mut state.ipv6 {
         let was_on = topology::share_uplink(&table, cidr(ipv6.gateway)?)?;
         let mut others = others.iter().filter_map(|other| other.ipv6);
-        let for_others = others.any(|other| other.forwarding_was_on == Some(false));
-        ipv6.forwarding_was_on.get_or_insert(was_on && !for_others);
+        let enabled_for_others = others.any(|other| other.forwarding_was_on == Some(false));
+        ipv6.forwarding_was_on
+            .get_or_insert(was_on && !enabled_for_others);
     }
     Ok(())
 }
 
 /// Returns the other clusters on this host.
 fn others(state: &State) -> impl Iterator<Item = State> {
-    let own = state.id.clone();
+    let own_id = state.id.clone();
     let all = record::all().into_iter().map(|record| record.state);
-    all.filter(move |other| other.id != own)
+    all.filter(move |other| other.id != own_id)
 }
 
 /// Returns the name of the nftables table that masquerades the machines' traffic.
@@ -261,9 +267,10 @@ pub fn lock() -> Result<nix::fcntl::Flock<File>> {
 }
 
 fn free_subnet() -> Result<u8> {
-    // A cluster that is being removed keeps its number until the end, even after its bridge is deleted.
+    // A cluster that is being removed keeps its number until its record is deleted, which happens after its bridge is
+    // deleted.
     let recorded: Vec<String> = record::all().into_iter().map(|it| it.state.id).collect();
-    let taken: Vec<Ipv4Addr> = nix::ifaddrs::getifaddrs()
+    let local_addresses: Vec<Ipv4Addr> = nix::ifaddrs::getifaddrs()
         .context("failed to list this machine's addresses")?
         .filter_map(|interface| {
             interface
@@ -274,7 +281,7 @@ fn free_subnet() -> Result<u8> {
         .collect();
     (1..=250)
         .find(|number| {
-            let used = taken.iter().any(|address| {
+            let used = local_addresses.iter().any(|address| {
                 let [a, b, c, _] = address.octets();
                 [a, b] == SUBNET_PREFIX && c == *number
             });
@@ -287,8 +294,8 @@ fn free_subnet() -> Result<u8> {
              `trireme down`")
 }
 
-/// Returns a free port for the load balancer. Each cluster number starts at a different port, because a port is only
-/// bound once all machines run and would look free to another cluster until then.
+/// Returns a free port for the load balancer. The search starts at a different port for each cluster number: the port
+/// is only bound once all machines run, so until then it would look free to another cluster.
 fn free_port(number: u8) -> Result<u16> {
     let first = API_PORT + u16::from(number.saturating_sub(1));
     for port in first..first + MAX_PORT_ATTEMPTS {

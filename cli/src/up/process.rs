@@ -45,7 +45,7 @@ impl ProcessId {
     }
 
     /// Sends SIGTERM, and SIGKILL after `grace`. Returns once the process has exited.
-    pub fn end(self, grace: Duration) {
+    pub fn terminate(self, grace: Duration) {
         self.signal(Signal::SIGTERM);
         if !self.wait_for_exit(grace) {
             self.signal(Signal::SIGKILL);
@@ -207,7 +207,7 @@ mod tests {
         }
         let process = ProcessId::of(pid).expect("the PID should still exist");
         assert!(process.is_alive(), "one thread is still running");
-        process.end(Duration::ZERO);
+        process.terminate(Duration::ZERO);
         assert!(!process.is_alive());
     }
 
@@ -223,9 +223,9 @@ mod tests {
         std::io::Read::read_exact(child.stdout.as_mut().expect("piped"), &mut line)
             .expect("the shell should print a line");
         let process = ProcessId::of(i32::try_from(child.id()).expect("fits")).expect("alive");
-        process.end(Duration::from_millis(50));
+        process.terminate(Duration::from_millis(50));
         assert!(!process.is_alive());
-        // `end` may already have reaped the child.
+        // `terminate` may already have reaped the child.
         let _ = child.wait();
     }
 }

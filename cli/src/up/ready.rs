@@ -31,7 +31,7 @@ const TAIL_LINES: usize = 15;
 
 /// Polls `check` until it returns `None`; `Some` describes what is still missing. Fails early if a machine's process
 /// exits.
-pub async fn until(
+pub async fn poll_until(
     state: &State,
     mut check: impl AsyncFnMut() -> Result<Option<String>>,
 ) -> Result<()> {
@@ -60,7 +60,7 @@ pub async fn until(
 /// Waits until the first server has written its token and identity.
 pub async fn token(first: &Machine, state: &State) -> Result<()> {
     let path = first.data.join("server.json");
-    until(state, async || {
+    poll_until(state, async || {
         Ok((!path.exists()).then(|| format!("{} does not exist yet", path.display())))
     })
     .await
@@ -69,7 +69,7 @@ pub async fn token(first: &Machine, state: &State) -> Result<()> {
 /// Writes the administrator's kubeconfig, pointing to the local load balancer.
 pub async fn kubeconfig(data: &Path, first: &Machine, state: &State) -> Result<()> {
     let source = first.data.join("kubeconfig");
-    until(state, async || {
+    poll_until(state, async || {
         Ok((!source.exists()).then(|| format!("{} does not exist yet", source.display())))
     })
     .await?;
@@ -78,9 +78,9 @@ pub async fn kubeconfig(data: &Path, first: &Machine, state: &State) -> Result<(
 
 /// Waits until every server is a healthy voter.
 pub async fn servers(client: &Client, state: &State, report: &impl Fn(String)) -> Result<()> {
-    let wanted = state.servers().count();
+    let expected = state.servers().count();
     let mut reported = 0;
-    until(state, async || {
+    poll_until(state, async || {
         let Ok(status) = client.cluster_status().await else {
             return Ok(Some("no server is reachable yet".to_owned()));
         };
@@ -89,7 +89,7 @@ pub async fn servers(client: &Client, state: &State, report: &impl Fn(String)) -
             .iter()
             .filter(|server| server.healthy && matches!(&*server.role, "leader" | "follower"))
             .count();
-        Ok(progress(count, wanted, "servers", &mut reported, report))
+        Ok(progress(count, expected, "servers", &mut reported, report))
     })
     .await
 }
@@ -103,9 +103,9 @@ pub async fn nodes(
     begin: Timestamp,
     report: &impl Fn(String),
 ) -> Result<()> {
-    let wanted = state.nodes().count();
+    let expected = state.nodes().count();
     let mut reported = 0;
-    until(state, async || {
+    poll_until(state, async || {
         let Ok(list) = client.list(kinds::NODE, &ListOptions::default()).await else {
             return Ok(Some("failed to list nodes".to_owned()));
         };
@@ -115,14 +115,14 @@ pub async fn nodes(
         };
         let ready = |node: &&Value| is_ready(node) && has_fresh_heartbeat(node);
         let count = list.items.iter().filter(ready).count();
-        Ok(progress(count, wanted, "nodes", &mut reported, report))
+        Ok(progress(count, expected, "nodes", &mut reported, report))
     })
     .await
 }
 
 /// Waits until `address` accepts connections. Replicas that are reported as available may be from before a restart.
-pub async fn accepts(state: &State, address: SocketAddr) -> Result<()> {
-    until(state, async || {
+pub async fn wait_until_accepting(state: &State, address: SocketAddr) -> Result<()> {
+    poll_until(state, async || {
         let connecting = tokio::net::TcpStream::connect(address);
         let cause = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(_)) => return Ok(None),
@@ -152,20 +152,20 @@ pub async fn deployment(
     let mut last_check = None;
     let mut reasons = Vec::new();
     let mut reported = Vec::new();
-    until(state, async || {
+    poll_until(state, async || {
         let Ok(deployment) = client.get(kinds::DEPLOYMENT, namespace, name).await else {
             return Ok(Some(format!("{namespace}/{name} does not exist yet")));
         };
         let (status, spec) = (&deployment["status"], &deployment["spec"]);
         let available = status["availableReplicas"].as_u64().unwrap_or(0);
-        let wanted = spec["replicas"].as_u64().unwrap_or(1);
+        let expected = spec["replicas"].as_u64().unwrap_or(1);
         let is_observed = status["observedGeneration"] == deployment["metadata"]["generation"];
-        if is_observed && available >= wanted {
+        if is_observed && available >= expected {
             return Ok(None);
         }
         if last_check.is_none_or(|at: Instant| at.elapsed() > DIAGNOSIS_INTERVAL) {
             last_check = Some(Instant::now());
-            reasons = pods_reasons(client, state, &deployment).await;
+            reasons = unready_reasons(client, state, &deployment).await;
             if begin.elapsed() > REPORT_DELAY {
                 for reason in reasons.iter().filter(|reason| !reported.contains(*reason)) {
                     report(format!("waiting for {namespace}/{name}: {reason}"));
@@ -175,14 +175,14 @@ pub async fn deployment(
         }
         let cause: String = reasons.iter().map(|it| format!("\n  {it}")).collect();
         Ok(Some(format!(
-            "{available} of {wanted} replicas of {namespace}/{name} are available{cause}"
+            "{available} of {expected} replicas of {namespace}/{name} are available{cause}"
         )))
     })
     .await
 }
 
 /// Returns the reasons why a Deployment's pods are not ready, or none if the API is unavailable.
-async fn pods_reasons(client: &Client, state: &State, deployment: &Value) -> Vec<String> {
+async fn unready_reasons(client: &Client, state: &State, deployment: &Value) -> Vec<String> {
     let labels = deployment["spec"]["selector"]["matchLabels"].as_object();
     let selector: Vec<String> = labels
         .into_iter()
@@ -196,10 +196,10 @@ async fn pods_reasons(client: &Client, state: &State, deployment: &Value) -> Vec
         label_selector: selector.join(","),
         ..ListOptions::default()
     };
-    let everywhere = ListOptions::default();
+    let node_options = ListOptions::default();
     let (Ok(pods), Ok(nodes)) = (
         client.list(kinds::POD, &pod_options).await,
-        client.list(kinds::NODE, &everywhere).await,
+        client.list(kinds::NODE, &node_options).await,
     ) else {
         return Vec::new();
     };
@@ -224,14 +224,14 @@ async fn pods_reasons(client: &Client, state: &State, deployment: &Value) -> Vec
 /// Reports each increase of `count` once. Returns a description of what is missing, if anything.
 fn progress(
     count: usize,
-    wanted: usize,
-    what: &str,
+    expected: usize,
+    noun: &str,
     reported: &mut usize,
     report: &impl Fn(String),
 ) -> Option<String> {
     if count > *reported {
         *reported = count;
-        report(format!("{what}: {count} of {wanted} ready"));
+        report(format!("{noun}: {count} of {expected} ready"));
     }
-    (count < wanted).then(|| format!("{count} of {wanted} {what} are ready"))
+    (count < expected).then(|| format!("{count} of {expected} {noun} are ready"))
 }

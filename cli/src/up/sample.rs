@@ -5,7 +5,7 @@ use serde_json::json;
 use trireme_client::{ApplyOptions, Client};
 use trireme_model::kinds;
 
-use super::ready::{self, until};
+use super::ready::{self, poll_until};
 use super::state::State;
 
 pub const NODE_PORT: u16 = 30080;
@@ -61,7 +61,7 @@ pub async fn apply(client: &Client, state: &State) -> Result<()> {
         ..ApplyOptions::default()
     };
     for (kind, object) in [(kinds::DEPLOYMENT, deployment), (kinds::SERVICE, service)] {
-        until(state, async || {
+        poll_until(state, async || {
             match client.apply(kind, &object, &options).await {
                 Ok(_) => Ok(None),
                 // The leader may change during the write. Applying again is harmless.
@@ -77,10 +77,10 @@ pub async fn apply(client: &Client, state: &State) -> Result<()> {
 }
 
 /// Waits until all replicas are available and the Service accepts connections.
-pub async fn wait(client: &Client, state: &State, say: &impl Fn(String)) -> Result<()> {
-    ready::deployment(client, state, (NAMESPACE, NAME), say).await?;
+pub async fn wait(client: &Client, state: &State, report: &impl Fn(String)) -> Result<()> {
+    ready::deployment(client, state, (NAMESPACE, NAME), report).await?;
     match state.nodes().next() {
-        Some(node) => ready::accepts(state, (node.address, NODE_PORT).into()).await,
+        Some(node) => ready::wait_until_accepting(state, (node.address, NODE_PORT).into()).await,
         None => Ok(()),
     }
 }

@@ -54,14 +54,14 @@ impl Disks {
         Ok(disks)
     }
 
-    fn of(&self, server: &str) -> Result<&PathBuf> {
+    fn mount_point(&self, server: &str) -> Result<&PathBuf> {
         let found = self.0.iter().find(|path| path.ends_with(server));
         found.with_context(|| format!("no test disk is mounted for {server}"))
     }
 
     /// Deletes everything on a server's disk, to simulate a disk replacement.
     pub fn wipe(&self, server: &str) -> Result<()> {
-        for entry in std::fs::read_dir(self.of(server)?)? {
+        for entry in std::fs::read_dir(self.mount_point(server)?)? {
             let path = entry?.path();
             if path.is_dir() {
                 std::fs::remove_dir_all(&path)
@@ -85,7 +85,7 @@ impl Drop for Disks {
 
 pub fn full(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     let name = follower(machines, random)?;
-    let filler = machines.disks.of(&name)?.join("filler");
+    let filler = machines.disks.mount_point(&name)?.join("filler");
     let mut file = File::create(&filler)?;
     // Write large chunks first, then fill the remaining space.
     for size in [1 << 20, 4096, 1] {
@@ -109,18 +109,20 @@ nix::ioctl_readwrite!(thaw, b'X', 120, libc::c_int);
 
 pub fn slow(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     let name = follower(machines, random)?;
-    let disk = File::open(machines.disks.of(&name)?)?;
+    let disk = File::open(machines.disks.mount_point(&name)?)?;
     let stopped = Arc::new(AtomicBool::new(false));
     let mut random = ChaCha8Rng::seed_from_u64(random.random());
     let stalling = std::thread::spawn({
         let stopped = stopped.clone();
         move || -> Result<()> {
             while !stopped.load(Ordering::SeqCst) {
-                let mut none = 0;
+                let mut unused_argument = 0;
                 // SAFETY: both ioctls only use the descriptor, which refers to a file system that this process mounted.
-                unsafe { freeze(disk.as_raw_fd(), &raw mut none) }.context("freezing")?;
+                unsafe { freeze(disk.as_raw_fd(), &raw mut unused_argument) }
+                    .context("failed to freeze the file system")?;
                 std::thread::sleep(Duration::from_millis(random.random_range(FROZEN_MS)));
-                unsafe { thaw(disk.as_raw_fd(), &raw mut none) }.context("thawing")?;
+                unsafe { thaw(disk.as_raw_fd(), &raw mut unused_argument) }
+                    .context("failed to thaw the file system")?;
                 std::thread::sleep(Duration::from_millis(random.random_range(THAWED_MS)));
             }
             Ok(())

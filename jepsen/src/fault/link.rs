@@ -34,7 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy)]
 struct LinkQuality {
     delay_ms: (u64, u64),
-    /// Loss rate. A lost chunk arrives after a retransmission timeout and delays the chunks behind it.
+    /// Loss rate, as one in N chunks. A lost chunk arrives after a retransmission timeout and delays the chunks behind
+    /// it.
     lost_one_in: Option<u32>,
 }
 
@@ -74,12 +75,12 @@ impl Relay {
                 let mut random = ChaCha8Rng::seed_from_u64(seed);
                 while !ended.load(Ordering::SeqCst) {
                     match listener.accept() {
-                        Ok((near, _)) => {
-                            let far = trireme_network::run_in(&namespace, || connect(to));
+                        Ok((client, _)) => {
+                            let upstream = trireme_network::run_in(&namespace, || connect(to));
                             // If the destination is unreachable, the client's connection is closed.
-                            if let Ok(Ok(far)) = far {
+                            if let Ok(Ok(upstream)) = upstream {
                                 let seeds = [random.random(), random.random()];
-                                join(&streams, near, far, quality, seeds);
+                                relay_streams(&streams, client, upstream, quality, seeds);
                             }
                         }
                         Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -122,26 +123,29 @@ fn connect(to: SocketAddr) -> std::io::Result<TcpStream> {
 }
 
 /// Copies bytes in both directions until either peer closes.
-fn join(
+fn relay_streams(
     streams: &Mutex<Vec<TcpStream>>,
-    near: TcpStream,
-    far: TcpStream,
+    client: TcpStream,
+    upstream: TcpStream,
     quality: LinkQuality,
     seeds: [u64; 2],
 ) {
     // On some systems, accepted sockets inherit the listener's non-blocking mode.
-    let _ = near.set_nonblocking(false);
-    let (Ok(near_too), Ok(far_too)) = (near.try_clone(), far.try_clone()) else {
+    let _ = client.set_nonblocking(false);
+    let (Ok(client_clone), Ok(upstream_clone)) = (client.try_clone(), upstream.try_clone()) else {
         return;
     };
-    for stream in [&near, &far] {
+    for stream in [&client, &upstream] {
         let _ = stream.set_nodelay(true);
         if let Ok(stream) = stream.try_clone() {
             let mut streams = streams.lock().unwrap_or_else(PoisonError::into_inner);
             streams.push(stream);
         }
     }
-    for ((from, to), seed) in [(near, far_too), (far, near_too)].into_iter().zip(seeds) {
+    for ((from, to), seed) in [(client, upstream_clone), (upstream, client_clone)]
+        .into_iter()
+        .zip(seeds)
+    {
         let (sender, receiver) = sync_channel(MAX_CHUNKS);
         std::thread::spawn(move || read(from, &sender, quality, seed));
         std::thread::spawn(move || write(to, &receiver));
@@ -213,8 +217,8 @@ fn degrade(
         reset(&namespace)?;
         namespaces.push(namespace);
     }
-    let what = machines.servers.join(", ");
-    Ok(Some(ActiveFault::new(what, move |_| {
+    let description = machines.servers.join(", ");
+    Ok(Some(ActiveFault::new(description, move |_| {
         for namespace in &namespaces {
             let script = format!("table ip {TABLE} {{}}\ndelete table ip {TABLE}");
             nft(namespace, &script)?;

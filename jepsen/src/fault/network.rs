@@ -27,7 +27,7 @@ pub(super) fn nft(namespace: &Path, script: &str) -> Result<()> {
         .stdin(Stdio::piped())
         .stderr(Stdio::piped());
     let mut child = trireme_network::spawn_in_netns(&mut command, namespace)?;
-    let mut input = child.stdin.take().context("piped")?;
+    let mut input = child.stdin.take().context("nft has no stdin pipe")?;
     input.write_all(script.as_bytes())?;
     drop(input);
     let output = child.wait_with_output()?;

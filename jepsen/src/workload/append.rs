@@ -12,7 +12,7 @@ use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
-/// Two lists, to reduce conflicts between appends.
+/// Names of the lists. Using two reduces conflicts between appends.
 const NAMES: [&str; 2] = ["list-0", "list-1"];
 
 pub struct Append;

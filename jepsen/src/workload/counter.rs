@@ -51,7 +51,7 @@ impl Workload for Counter {
             let amount: u64 = worker.random.random_range(1..=5);
             let (client, process) = (&mut worker.client, &mut worker.process);
             process.invoke("add", NAME, amount.into());
-            let changed = match object::read(client, &worker.namespace, NAME).await {
+            let outcome = match object::read(client, &worker.namespace, NAME).await {
                 Ok(found) => {
                     let sum = found.text.parse::<u64>().unwrap_or(0) + amount;
                     let text = sum.to_string();
@@ -59,7 +59,7 @@ impl Workload for Counter {
                 }
                 Err(cause) => WriteOutcome::Refused(cause),
             };
-            match changed {
+            match outcome {
                 WriteOutcome::Done(_) => process.ok("add", NAME, amount.into()),
                 WriteOutcome::Refused(cause) => process.fail("add", NAME, amount.into(), cause),
                 WriteOutcome::Unknown(cause) => process.info("add", NAME, amount.into(), cause),

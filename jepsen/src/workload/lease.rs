@@ -21,7 +21,7 @@ const GUARDED: &str = "guarded";
 /// Lease duration, short enough that a round has many holders.
 const DURATION: Duration = Duration::from_secs(2);
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
-/// A holder releases the lease voluntarily in one of this many renewals.
+/// At each renewal, a holder voluntarily releases the lease with a probability of one in this number.
 const RELEASES_ONE_IN: u32 = 10;
 
 pub struct Lease;
@@ -36,14 +36,16 @@ struct Observed {
     since: Instant,
 }
 
-/// Updates the lease in `read` with `holder` (empty to release it). Returns the stored lease on success.
+/// Sets the holder of the lease that was last read (an empty `holder` releases it). Returns the stored lease on
+/// success.
 async fn set_holder(worker: &mut Worker, read: &Value, holder: &str, token: u64) -> Option<Value> {
     let mut lease = read.clone();
     lease["spec"] = json!({
         "holderIdentity": holder,
         "leaseDurationSeconds": DURATION.as_secs(),
         "leaseTransitions": token,
-        // Candidates only watch for changes and ignore the time itself, so a random value is enough.
+        // Candidates only check whether the lease has changed and ignore the value of `renewTime`, so a random value is
+        // enough.
         "renewTime": format!("2000-01-01T00:00:00.{:06}Z", worker.random.random_range(0..1_000_000)),
     });
     let path = format!("{}/{NAME}", path(&worker.namespace));
@@ -54,7 +56,7 @@ async fn set_holder(worker: &mut Worker, read: &Value, holder: &str, token: u64)
 impl Lease {
     /// Holds the lease for as long as it can be renewed, and performs guarded writes meanwhile.
     async fn hold(&self, worker: &mut Worker, mut lease: Value, token: u64, mut until: Instant) {
-        let begun = worker.recorder().elapsed_ms();
+        let started_ms = worker.recorder().elapsed_ms();
         let identity = format!("client-{}", worker.number);
         let mut end = None;
         let mut renewal = Instant::now() + RENEW_INTERVAL;
@@ -106,8 +108,8 @@ impl Lease {
         let tenure = Tenure {
             holder: identity,
             token,
-            from_ms: begun,
-            until_ms: ended.max(begun),
+            from_ms: started_ms,
+            until_ms: ended.max(started_ms),
         };
         let tenure = serde_json::to_value(&tenure).unwrap_or_default();
         worker.process.ok("hold", NAME, tenure);
@@ -197,8 +199,8 @@ impl Workload for Lease {
             let sent_at = Instant::now();
             worker.process.invoke("hold", NAME, token.into());
             match set_holder(&mut worker, &lease, &identity, token).await {
-                Some(taken) => {
-                    self.hold(&mut worker, taken, token, sent_at + DURATION)
+                Some(acquired) => {
+                    self.hold(&mut worker, acquired, token, sent_at + DURATION)
                         .await
                 }
                 None => {

@@ -30,7 +30,7 @@ fn deployments(namespace: &str) -> String {
 }
 
 /// Returns the pod of every container init process on this host, keyed by PID and start time.
-fn running(namespace: &str) -> BTreeMap<(i32, u64), String> {
+fn running_containers(namespace: &str) -> BTreeMap<(i32, u64), String> {
     let mut found = BTreeMap::new();
     let Ok(entries) = std::fs::read_dir("/proc") else {
         return found;
@@ -45,7 +45,7 @@ fn running(namespace: &str) -> BTreeMap<(i32, u64), String> {
         };
         let read = |file: &str| std::fs::read(entry.path().join(file)).unwrap_or_default();
         let environment = read("environ");
-        let of_ours = environment.split(|byte| *byte == 0).find_map(|variable| {
+        let pod_id = environment.split(|byte| *byte == 0).find_map(|variable| {
             let value = variable
                 .strip_prefix(POD_ENV_VAR.as_bytes())?
                 .strip_prefix(b"=")?;
@@ -54,18 +54,20 @@ fn running(namespace: &str) -> BTreeMap<(i32, u64), String> {
                 .strip_prefix(namespace)?
                 .strip_prefix('/')
         });
-        let Some(pod) = of_ours else {
+        let Some(pod) = pod_id else {
             continue;
         };
-        // Field 22 in proc(5) is the start time. Only PID 1 of a container defines its lifetime.
+        // Field 22 of `/proc/<pid>/stat` is the start time (see proc(5)). Only a container's PID 1 is tracked, because
+        // it defines the container's lifetime.
         let stat = String::from_utf8_lossy(&read("stat")).into_owned();
         let fields = stat.rsplit_once(") ").map(|(_, fields)| fields.split(' '));
-        let began = fields.and_then(|mut fields| fields.nth(22 - 3)?.parse().ok());
+        let start_time = fields.and_then(|mut fields| fields.nth(22 - 3)?.parse().ok());
         let status = String::from_utf8_lossy(&read("status")).into_owned();
-        let numbers = status.lines().find(|line| line.starts_with("NSpid:"));
-        let is_first = numbers.is_some_and(|line| line.split_whitespace().last() == Some("1"));
-        if let Some(began) = began.filter(|_| is_first) {
-            found.insert((process, began), pod.to_owned());
+        let namespace_pids = status.lines().find(|line| line.starts_with("NSpid:"));
+        let is_init =
+            namespace_pids.is_some_and(|line| line.split_whitespace().last() == Some("1"));
+        if let Some(start_time) = start_time.filter(|_| is_init) {
+            found.insert((process, start_time), pod.to_owned());
         }
     }
     found
@@ -73,39 +75,41 @@ fn running(namespace: &str) -> BTreeMap<(i32, u64), String> {
 
 /// Scans the host's processes until the workload stops, and records their lifetimes.
 pub(super) async fn scan_processes(worker: &mut Worker) {
-    let mut lives: BTreeMap<(i32, u64), ProcessLifetime> = BTreeMap::new();
+    let mut lifetimes: BTreeMap<(i32, u64), ProcessLifetime> = BTreeMap::new();
     loop {
         let namespace = worker.namespace.clone();
-        let begun = worker.recorder().elapsed_ms();
-        let found = tokio::task::spawn_blocking(move || running(&namespace)).await;
-        for ((process, began), pod) in found.unwrap_or_default() {
-            let life = lives
-                .entry((process, began))
-                .or_insert_with(|| ProcessLifetime {
-                    pod,
-                    process,
-                    from_ms: worker.recorder().elapsed_ms(),
-                    until_ms: begun,
-                });
-            // Use the start of the scan as a conservative bound: the process was either alive then or started later.
-            life.until_ms = life.until_ms.max(begun);
+        let scan_started_ms = worker.recorder().elapsed_ms();
+        let found = tokio::task::spawn_blocking(move || running_containers(&namespace)).await;
+        for ((process, start_time), pod) in found.unwrap_or_default() {
+            let lifetime =
+                lifetimes
+                    .entry((process, start_time))
+                    .or_insert_with(|| ProcessLifetime {
+                        pod,
+                        process,
+                        from_ms: worker.recorder().elapsed_ms(),
+                        until_ms: scan_started_ms,
+                    });
+            // Use the scan's start time as a conservative bound for the last time that the process was alive: it was
+            // either alive then or started later.
+            lifetime.until_ms = lifetime.until_ms.max(scan_started_ms);
         }
         if !worker.sleep_unless_stopped(SCAN_INTERVAL).await {
             break;
         }
     }
-    for life in lives.into_values() {
-        let key = life.pod.clone();
+    for lifetime in lifetimes.into_values() {
+        let key = lifetime.pod.clone();
         worker.process.invoke("life", &key, Value::Null);
-        let life = serde_json::to_value(&life).unwrap_or_default();
-        worker.process.ok("life", &key, life);
+        let lifetime = serde_json::to_value(&lifetime).unwrap_or_default();
+        worker.process.ok("life", &key, lifetime);
     }
 }
 
 /// Polls the pod list and records pods that have disappeared as deleted.
 async fn record_deletions(worker: &mut Worker) {
     let path = format!("/api/v1/namespaces/{}/pods", worker.namespace);
-    let mut known: Vec<String> = Vec::new();
+    let mut previous: Vec<String> = Vec::new();
     while worker.sleep_unless_stopped(SCAN_INTERVAL * 3).await {
         let Ok(response) = worker.client.get(&path).await else {
             continue;
@@ -119,21 +123,21 @@ async fn record_deletions(worker: &mut Worker) {
         let uid = |pod: &Value| pod["metadata"]["uid"].as_str().map(str::to_owned);
         let present: Vec<String> = items.iter().filter_map(uid).collect();
         let at_ms = worker.recorder().elapsed_ms();
-        for pod in known.iter().filter(|pod| !present.contains(pod)) {
-            let gone = Deletion {
+        for pod in previous.iter().filter(|pod| !present.contains(pod)) {
+            let deleted = Deletion {
                 pod: pod.clone(),
                 at_ms,
             };
             worker.process.invoke("gone", pod, Value::Null);
-            let gone = serde_json::to_value(&gone).unwrap_or_default();
-            worker.process.ok("gone", pod, gone);
+            let deleted = serde_json::to_value(&deleted).unwrap_or_default();
+            worker.process.ok("gone", pod, deleted);
         }
-        known = present;
+        previous = present;
     }
 }
 
 /// Scales the Deployment and rolls out new templates.
-async fn change(worker: &mut Worker) {
+async fn update_deployment(worker: &mut Worker) {
     let path = format!("{}/pods", deployments(&worker.namespace));
     let mut number = 0;
     while worker.sleep_unless_stopped(UPDATE_INTERVAL).await {
@@ -210,32 +214,32 @@ impl Workload for Pods {
         match worker.number {
             0 => scan_processes(&mut worker).await,
             1 => record_deletions(&mut worker).await,
-            _ => change(&mut worker).await,
+            _ => update_deployment(&mut worker).await,
         }
     }
 
     fn judge(&self, events: &[Event]) -> Verdict {
-        let (mut seen_lives, mut gone) = (Vec::new(), Vec::new());
+        let (mut lifetimes, mut deleted) = (Vec::new(), Vec::new());
         for operation in operations(events).into_values().flatten() {
             if operation.outcome != Outcome::Done {
                 continue;
             }
             match operation.f.as_str() {
                 "life" => {
-                    seen_lives.extend(serde_json::from_value::<ProcessLifetime>(operation.output))
+                    lifetimes.extend(serde_json::from_value::<ProcessLifetime>(operation.output))
                 }
-                "gone" => gone.extend(serde_json::from_value::<Deletion>(operation.output)),
+                "gone" => deleted.extend(serde_json::from_value::<Deletion>(operation.output)),
                 _ => {}
             }
         }
-        if seen_lives.is_empty() {
+        if lifetimes.is_empty() {
             return Verdict::Unknown("none of the workload's pods ran on this host".into());
         }
-        match pod_lifetime::check(&seen_lives, &gone) {
+        match pod_lifetime::check(&lifetimes, &deleted) {
             Ok(()) => Verdict::Valid(format!(
                 "{} containers observed, {} pods deleted; {}",
-                seen_lives.len(),
-                gone.len(),
+                lifetimes.len(),
+                deleted.len(),
                 summarize(events)
             )),
             Err(violation) => Verdict::Invalid(violation.to_string()),

@@ -15,10 +15,11 @@ use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
-/// Number of registers in use at a time. They are replaced every `ERA_MS`, which keeps each key's history short.
+/// Number of registers in use at a time. Clients move to a new set of registers every `ERA_MS`, which keeps each key's
+/// history short.
 const KEYS: u64 = 3;
 const ERA_MS: u64 = 5_000;
-/// Number of register sets, more than a round uses.
+/// Number of register sets to create. It exceeds the number that one round uses.
 const ERAS: u64 = 60;
 
 pub struct Register {

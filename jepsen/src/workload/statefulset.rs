@@ -45,39 +45,39 @@ async fn patch(worker: &mut Worker, patch: &Value) -> Result<(), String> {
 }
 
 /// Scales the StatefulSet, rolls out new templates and deletes pods.
-async fn change(worker: &mut Worker) {
+async fn update_stateful_set(worker: &mut Worker) {
     let mut number = 0;
     while worker.sleep_unless_stopped(UPDATE_INTERVAL).await {
         number += 1;
-        let (wanted, changed) = match worker.random.random_range(0..3) {
+        let (operation, changed) = match worker.random.random_range(0..3) {
             0 => {
-                let wanted =
+                let operation =
                     json!({"spec": {"replicas": worker.random.random_range(1..=REPLICAS)}});
-                worker.process.invoke("change", "", wanted.clone());
-                let changed = patch(worker, &wanted).await;
-                (wanted, changed)
+                worker.process.invoke("change", "", operation.clone());
+                let changed = patch(worker, &operation).await;
+                (operation, changed)
             }
             1 => {
                 let annotations = json!({"rollout": number.to_string()});
-                let wanted =
+                let operation =
                     json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-                worker.process.invoke("change", "", wanted.clone());
-                let changed = patch(worker, &wanted).await;
-                (wanted, changed)
+                worker.process.invoke("change", "", operation.clone());
+                let changed = patch(worker, &operation).await;
+                (operation, changed)
             }
             _ => {
                 let pod = format!("{NAME}-{}", worker.random.random_range(0..REPLICAS));
                 let path = format!("/api/v1/namespaces/{}/pods/{pod}", worker.namespace);
-                let wanted = json!({ "delete": pod });
-                worker.process.invoke("change", "", wanted.clone());
+                let operation = json!({ "delete": pod });
+                worker.process.invoke("change", "", operation.clone());
                 let json = "application/json";
                 let response = worker.client.send(Method::DELETE, &path, json, None).await;
-                (wanted, response.map(drop).map_err(|it| it.to_string()))
+                (operation, response.map(drop).map_err(|it| it.to_string()))
             }
         };
         match changed {
-            Ok(()) => worker.process.ok("change", "", wanted),
-            Err(error) => worker.process.info("change", "", wanted, error),
+            Ok(()) => worker.process.ok("change", "", operation),
+            Err(error) => worker.process.info("change", "", operation, error),
         }
     }
 }
@@ -134,7 +134,7 @@ impl Workload for StatefulSet {
         }
         match worker.number {
             0 => scan_processes(&mut worker).await,
-            _ => change(&mut worker).await,
+            _ => update_stateful_set(&mut worker).await,
         }
     }
 
@@ -204,18 +204,18 @@ mod tests {
     use super::*;
     use crate::history::Recorder;
 
-    fn verdict_for(lives: &[(&str, i32, u64, u64)], recovered: bool) -> Verdict {
+    fn verdict_for(lifetimes: &[(&str, i32, u64, u64)], recovered: bool) -> Verdict {
         let recorder = Recorder::default();
         let process = recorder.process("server-1");
-        for (pod, process_id, from_ms, until_ms) in lives {
-            let life = ProcessLifetime {
+        for (pod, process_id, from_ms, until_ms) in lifetimes {
+            let lifetime = ProcessLifetime {
                 pod: (*pod).to_owned(),
                 process: *process_id,
                 from_ms: *from_ms,
                 until_ms: *until_ms,
             };
             process.invoke("life", pod, Value::Null);
-            process.ok("life", pod, serde_json::to_value(life).unwrap());
+            process.ok("life", pod, serde_json::to_value(lifetime).unwrap());
         }
         process.invoke("return", "", Value::Null);
         match recovered {

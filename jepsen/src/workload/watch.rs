@@ -32,14 +32,14 @@ const SLEEP: Duration = Duration::from_secs(12);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Retry interval for a write whose outcome is still unknown.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Two minutes of attempts, much longer than any fault lasts.
+/// Maximum number of attempts for one write. They take about two minutes, much longer than any fault lasts.
 const MAX_ATTEMPTS: usize = 1_200;
 
 #[derive(Default)]
 pub struct Watch {
     /// Number of writers that have finished.
-    ended: AtomicUsize,
-    newest: AtomicU64,
+    finished_writers: AtomicUsize,
+    latest_revision: AtomicU64,
 }
 
 impl Watch {
@@ -57,7 +57,7 @@ impl Watch {
             match write_until_confirmed(&mut worker, &key, value, revisions.get(&key)).await {
                 Some(revision) => {
                     revisions.insert(key.clone(), revision.to_string());
-                    self.newest.fetch_max(revision, Ordering::SeqCst);
+                    self.latest_revision.fetch_max(revision, Ordering::SeqCst);
                     worker.process.ok("write", &key, json!([value, revision]));
                 }
                 None => {
@@ -67,7 +67,7 @@ impl Watch {
                 }
             }
         }
-        self.ended.fetch_add(1, Ordering::SeqCst);
+        self.finished_writers.fetch_add(1, Ordering::SeqCst);
     }
 
     async fn run_watcher(&self, mut worker: Worker) {
@@ -86,8 +86,8 @@ impl Watch {
             let value = serde_json::to_value(&session).unwrap_or_default();
             worker.process.ok("watch", &key, value);
 
-            if self.ended.load(Ordering::SeqCst) == WRITERS {
-                let newest = self.newest.load(Ordering::SeqCst);
+            if self.finished_writers.load(Ordering::SeqCst) == WRITERS {
+                let newest = self.latest_revision.load(Ordering::SeqCst);
                 let received = view.as_ref().map_or(0, |view| view.revision);
                 if received >= newest {
                     break;
@@ -148,7 +148,7 @@ fn number(text: &Value) -> Option<u64> {
 }
 
 /// Returns the name and value of an object if a writer created it.
-fn written(object: &Value) -> Option<(String, u64)> {
+fn parse_entry(object: &Value) -> Option<(String, u64)> {
     let name = object["metadata"]["name"].as_str()?;
     let value = number(&object["data"]["value"])?;
     name.starts_with(PREFIX).then(|| (name.to_owned(), value))
@@ -172,7 +172,7 @@ async fn session(
                 .filter(|answer| answer.is_ok())
                 .and_then(|answer| {
                     let items = answer.body["items"].as_array()?.iter();
-                    Some((answer.revision()?, items.filter_map(written).collect()))
+                    Some((answer.revision()?, items.filter_map(parse_entry).collect()))
                 })
         else {
             return session;
@@ -180,13 +180,13 @@ async fn session(
         session.listed = Some(BTreeMap::clone(&state));
         *view = Some(View { revision, state });
     }
-    let Some(view_now) = view else {
+    let Some(current_view) = view else {
         return session;
     };
-    session.after = view_now.revision;
+    session.after = current_view.revision;
     let path = format!(
         "{collection}?watch=1&allowWatchBookmarks=true&resourceVersion={}",
-        view_now.revision
+        current_view.revision
     );
     let Ok(response) = client
         .open(Method::GET, &path, "application/json", None)
@@ -216,14 +216,14 @@ async fn session(
             match (event["type"].as_str(), revision) {
                 (Some("BOOKMARK"), Some(revision)) => {
                     session.observations.push(Observation::Progress(revision));
-                    view_now.revision = revision;
+                    current_view.revision = revision;
                 }
                 (Some("ADDED" | "MODIFIED"), Some(revision)) => {
-                    let Some((key, value)) = written(object) else {
+                    let Some((key, value)) = parse_entry(object) else {
                         continue;
                     };
-                    view_now.revision = revision;
-                    view_now.state.insert(key.clone(), value);
+                    current_view.revision = revision;
+                    current_view.state.insert(key.clone(), value);
                     session.observations.push(Observation::Event(Write {
                         revision,
                         key,

@@ -62,7 +62,7 @@ fn write_and_rename<T>(
         std::fs::rename(&temporary, path)?;
         Ok(written)
     };
-    // Remove the partial file, so that it does not occupy a full disk.
+    // Remove the partial temporary file. If the write failed because the disk is full, this frees the space again.
     attempt().inspect_err(|_| drop(std::fs::remove_file(&temporary)))
 }
 

@@ -4,7 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Limit on the members that a client accepts. A Raft group has a handful of voters; each address costs a connection attempt.
+/// Maximum number of member addresses that a client accepts from a server. A Raft group has only a few voters, and each
+/// extra address costs a connection attempt.
 const MAX_MEMBERS: usize = 64;
 
 /// The addresses at which a client can reach a cluster, each as `host:port`.
@@ -130,10 +131,11 @@ impl ServersFile {
         &self.path
     }
 
-    /// Returns the saved addresses, or `None` if the file is missing, is empty or was written for other configured addresses.
+    /// Returns the saved addresses, or `None` if the file is missing, is empty or was written for other configured
+    /// addresses.
     ///
     /// # Errors
-    /// If the file cannot be read or has other content.
+    /// Fails if the file cannot be read or is not in the expected format.
     pub fn load(&self) -> io::Result<Option<KnownServers>> {
         let text = match std::fs::read_to_string(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -162,7 +164,8 @@ impl ServersFile {
     /// Replaces the file, and creates its directory if needed.
     ///
     /// # Errors
-    /// If the file cannot be written, or has other content, which a mistyped path must not destroy.
+    /// Fails if the file cannot be written, or if the existing file has another format. The latter keeps a mistyped
+    /// path from overwriting an unrelated file.
     pub fn save(&self, known: &KnownServers) -> io::Result<()> {
         self.load()?;
         if let Some(directory) = self.path.parent() {

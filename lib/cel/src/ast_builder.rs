@@ -8,8 +8,8 @@ pub const MAX_DEPTH: usize = 100;
 /// Maximum number of nodes in an expression, including macro expansions. `optMap` duplicates its target, so a short
 /// source could otherwise expand to a tree that exhausts memory.
 const MAX_NODES: usize = 100_000;
-/// A short source has a lower node limit, so that the cost of many expressions is linear in their total length. Only
-/// nested `optMap` calls come near the limit.
+/// Base and per-byte terms of the node limit. The limit grows with the length of the source, so that the cost of
+/// compiling many expressions is linear in their total length. Only nested `optMap` calls come near the limit.
 const BASE_NODES: usize = 1_000;
 const NODES_PER_BYTE: usize = 8;
 /// Number of bytes in names and constants that count as one additional node.
@@ -36,49 +36,49 @@ impl AstBuilder {
         }
     }
 
-    pub fn build(&mut self, at: usize, node: Node) -> Parsed {
+    pub fn build(&mut self, offset: usize, node: Node) -> Parsed {
         self.size += 1 + text_bytes(&node) / TEXT_BYTES_PER_NODE;
         if self.size > self.max_size {
             let message = format!(
                 "expression is too large: it exceeds the limit of {} nodes",
                 self.max_size
             );
-            return Err(Issue::new(at, message));
+            return Err(Issue::new(offset, message));
         }
         let parts = node.children().into_iter().map(|part| part.depth);
         let depth = 1 + parts.max().unwrap_or(0);
         if depth > MAX_DEPTH {
-            return Err(Issue::new(at, TOO_DEEP));
+            return Err(Issue::new(offset, TOO_DEEP));
         }
         self.next_id += 1;
         Ok(Expression {
             id: self.next_id - 1,
-            offset: at,
+            offset,
             depth,
             node,
         })
     }
 
-    pub fn constant(&mut self, at: usize, constant: Constant) -> Parsed {
-        self.build(at, Node::Constant(constant))
+    pub fn constant(&mut self, offset: usize, constant: Constant) -> Parsed {
+        self.build(offset, Node::Constant(constant))
     }
 
-    pub fn name(&mut self, at: usize, name: &str) -> Parsed {
-        self.build(at, Node::Ident(name.to_owned()))
+    pub fn name(&mut self, offset: usize, name: &str) -> Parsed {
+        self.build(offset, Node::Ident(name.to_owned()))
     }
 
-    pub fn call(&mut self, at: usize, name: &str, arguments: Vec<Expression>) -> Parsed {
-        self.build(at, call(name, None, arguments))
+    pub fn call(&mut self, offset: usize, name: &str, arguments: Vec<Expression>) -> Parsed {
+        self.build(offset, call(name, None, arguments))
     }
 
     pub fn member(
         &mut self,
-        at: usize,
+        offset: usize,
         target: Expression,
         name: &str,
         arguments: Vec<Expression>,
     ) -> Parsed {
-        self.build(at, call(name, Some(Box::new(target)), arguments))
+        self.build(offset, call(name, Some(Box::new(target)), arguments))
     }
 
     /// Returns a deep copy of an expression with new node IDs.

@@ -88,14 +88,14 @@ struct Checker {
 }
 
 impl Checker {
-    fn report(&mut self, at: usize, message: String) -> Type {
-        self.issues.push(Issue::new(at, message));
+    fn report(&mut self, offset: usize, message: String) -> Type {
+        self.issues.push(Issue::new(offset, message));
         Type::Error
     }
 
-    fn report_undeclared(&mut self, at: usize, name: &str) -> Type {
+    fn report_undeclared(&mut self, offset: usize, name: &str) -> Type {
         let message = format!("undeclared reference to '{name}' (in container '')");
-        self.report(at, message)
+        self.report(offset, message)
     }
 
     /// Allocates a new, unbound type parameter.
@@ -105,7 +105,7 @@ impl Checker {
     }
 
     fn check(&mut self, of: &mut Expression) -> Type {
-        let at = of.offset;
+        let offset = of.offset;
         let found = self.check_identifier(of);
         let found = match (found, &mut of.node) {
             (Some(found), _) => found,
@@ -120,9 +120,9 @@ impl Checker {
             },
             (None, Node::Ident(name)) => {
                 let name = name.clone();
-                self.report_undeclared(at, &name)
+                self.report_undeclared(offset, &name)
             }
-            (None, Node::Message { name, fields }) => self.message(at, name, fields),
+            (None, Node::Message { name, fields }) => self.message(offset, name, fields),
             (
                 None,
                 Node::Field {
@@ -131,11 +131,11 @@ impl Checker {
                     test_only,
                 },
             ) => {
-                let within = self.check(of);
-                let field = self.field(at, &within, name, false);
+                let operand_type = self.check(of);
+                let field = self.field(offset, &operand_type, name, false);
                 if *test_only { Type::Bool } else { field }
             }
-            (None, Node::Call(call)) => self.call(at, call),
+            (None, Node::Call(call)) => self.call(offset, call),
             (None, Node::List(items)) => {
                 let mut all = None;
                 for (item, is_optional) in items {
@@ -159,7 +159,8 @@ impl Checker {
             }
             (None, Node::Comprehension(fold)) => self.check_comprehension(fold),
         };
-        // Resolving charges the type's size, before anything compares or prints it.
+        // Resolving a type counts its size against the step limit. This must happen before the type is compared or
+        // printed.
         self.substitutions.resolve(&found, false);
         if self.substitutions.is_exhausted() {
             return Type::Error;
@@ -178,10 +179,10 @@ impl Checker {
             of.node = Node::Ident(name);
             return Some(found);
         }
-        let (_, written) = TYPES.iter().find(|(known, _)| *known == name)?;
+        let (_, type_syntax) = TYPES.iter().find(|(known, _)| *known == name)?;
         of.node = Node::Ident(name);
         Some(Type::Meta(Arc::new(
-            Type::parse(written).substitute(&|_| Type::Dyn),
+            Type::parse(type_syntax).substitute(&|_| Type::Dyn),
         )))
     }
 
@@ -189,7 +190,7 @@ impl Checker {
     /// type.
     fn message(
         &mut self,
-        at: usize,
+        offset: usize,
         name: &str,
         fields: &mut [(String, Expression, bool)],
     ) -> Type {
@@ -198,7 +199,7 @@ impl Checker {
         let message_type = match known {
             Some((_, Type::Meta(message_type))) if name == root => (**message_type).clone(),
             Some((_, Type::Meta(_))) => Type::Dyn,
-            _ => return self.report_undeclared(at, name),
+            _ => return self.report_undeclared(offset, name),
         };
         for (field, value, is_optional) in fields {
             let found = self.check(value);
@@ -232,8 +233,8 @@ impl Checker {
                 }
             }
             Node::Call(call) if call.name == "_?_:_" => {
-                for chosen in call.arguments.iter().skip(1) {
-                    self.check_nested_type_name(chosen, expected);
+                for branch in call.arguments.iter().skip(1) {
+                    self.check_nested_type_name(branch, expected);
                 }
             }
             _ => {}
@@ -242,7 +243,7 @@ impl Checker {
 
     /// Returns the element type that an item of a literal contributes, unwrapping the optional if the item is marked
     /// with `?`.
-    fn unwrap_optional_item(&mut self, at: usize, found: Type, is_optional: bool) -> Type {
+    fn unwrap_optional_item(&mut self, offset: usize, found: Type, is_optional: bool) -> Type {
         if !is_optional {
             return found;
         }
@@ -251,13 +252,13 @@ impl Checker {
             (Type::Dyn | Type::Error, _) => found,
             _ => {
                 let message = format!("expected type 'optional_type({found})' but found '{found}'");
-                self.report(at, message)
+                self.report(offset, message)
             }
         }
     }
 
     /// Returns the common type of the previous items of a literal and the next item.
-    fn join(&mut self, at: usize, all: Option<Type>, found: Type) -> Type {
+    fn join(&mut self, offset: usize, all: Option<Type>, found: Type) -> Type {
         let Some(all) = all else {
             return found;
         };
@@ -265,7 +266,7 @@ impl Checker {
             Some(joined) => joined,
             None => {
                 let (all, found) = (self.display_type(&all), self.display_type(&found));
-                self.report(at, format!("expected type '{all}' but found '{found}'"))
+                self.report(offset, format!("expected type '{all}' but found '{found}'"))
             }
         }
     }
@@ -275,14 +276,14 @@ impl Checker {
     }
 
     /// Returns the type of a field selection.
-    fn field(&mut self, at: usize, within: &Type, name: &str, is_optional: bool) -> Type {
-        let within = self.substitutions.resolve(within, false);
-        let (target, optional) = within.unwrapped();
+    fn field(&mut self, offset: usize, operand_type: &Type, name: &str, is_optional: bool) -> Type {
+        let operand_type = self.substitutions.resolve(operand_type, false);
+        let (target, optional) = operand_type.unwrapped();
         let found = match target {
             Type::Map(_, value) => (**value).clone(),
             Type::Object(shape) => match shape.field(name) {
                 Some(field) => field.shape.type_of(),
-                None => self.report(at, format!("undefined field '{name}'")),
+                None => self.report(offset, format!("undefined field '{name}'")),
             },
             Type::Param(_) => {
                 self.substitutions.is_assignable(&Type::Dyn, target);
@@ -291,7 +292,7 @@ impl Checker {
             Type::Dyn | Type::Error => Type::Dyn,
             _ => {
                 self.report(
-                    at,
+                    offset,
                     format!("type '{target}' does not support field selection"),
                 );
                 Type::Dyn
@@ -304,15 +305,15 @@ impl Checker {
         }
     }
 
-    fn call(&mut self, at: usize, call: &mut Call) -> Type {
+    fn call(&mut self, offset: usize, call: &mut Call) -> Type {
         if let ("_?._", [of, name]) = (call.name.as_str(), call.arguments.as_mut_slice()) {
-            let within = self.check(of);
+            let operand_type = self.check(of);
             self.check(name);
             let Node::Constant(Constant::String(name)) = &name.node else {
                 return Type::Error;
             };
             call.overloads = functions::overloads_of("_?._").iter().collect();
-            return self.field(at, &within, name, true);
+            return self.field(offset, &operand_type, name, true);
         }
         let mut arg_types: Vec<Type> = Vec::new();
         for argument in &mut call.arguments {
@@ -343,7 +344,7 @@ impl Checker {
         }
         let overloads = functions::overloads_of(&call.name);
         if overloads.is_empty() {
-            return self.report_undeclared(at, &call.name);
+            return self.report_undeclared(offset, &call.name);
         }
         if matches!(call.name.as_str(), "_&&_" | "_||_") {
             for (argument, found) in call.arguments.iter().zip(&arg_types) {
@@ -352,7 +353,7 @@ impl Checker {
             call.overloads = overloads.iter().collect();
             return Type::Bool;
         }
-        let found = self.resolve_overloads(at, call, overloads, &arg_types);
+        let found = self.resolve_overloads(offset, call, overloads, &arg_types);
         self.validate_constant_arguments(call);
         found
     }
@@ -360,7 +361,7 @@ impl Checker {
     /// Selects the overloads that accept the argument types, and returns the result type.
     fn resolve_overloads(
         &mut self,
-        at: usize,
+        offset: usize,
         call: &mut Call,
         overloads: &'static [Overload],
         arg_types: &[Type],
@@ -395,17 +396,17 @@ impl Checker {
         if let Some(result) = result {
             return result;
         }
-        let shown: Vec<String> = arg_types
+        let type_names: Vec<String> = arg_types
             .iter()
             .map(|it| self.display_type(it).to_string())
             .collect();
-        let signature = match shown.split_first() {
+        let signature = match type_names.split_first() {
             Some((target, rest)) if member => format!("{target}.({})", rest.join(", ")),
-            _ => format!("({})", shown.join(", ")),
+            _ => format!("({})", type_names.join(", ")),
         };
         let name = &call.name;
         let message = format!("found no matching overload for '{name}' applied to '{signature}'");
-        self.report(at, message)
+        self.report(offset, message)
     }
 
     /// Validates constant arguments, so that invalid regular expressions, timestamps, durations, numbers and format
@@ -422,35 +423,35 @@ impl Checker {
             })
             .collect();
         match (call.name.as_str(), texts.as_slice()) {
-            ("matches" | "find" | "findAll", [_, (at, Some(text)), ..]) => {
+            ("matches" | "find" | "findAll", [_, (offset, Some(text)), ..]) => {
                 match pattern::compile(text) {
                     Ok(compiled) => call.pattern = Some((compiled, pattern::Cost::of(text))),
                     Err(_) => {
-                        self.report(*at, format!("invalid {} argument", call.name));
+                        self.report(*offset, format!("invalid {} argument", call.name));
                     }
                 }
             }
-            ("duration", [(at, Some(text))])
+            ("duration", [(offset, Some(text))])
                 if trireme_formats::time::go_duration(text).is_none() =>
             {
-                self.report(*at, "invalid duration argument".to_owned());
+                self.report(*offset, "invalid duration argument".to_owned());
             }
-            ("timestamp", [(at, Some(text))])
+            ("timestamp", [(offset, Some(text))])
                 if trireme_formats::time::date_time(text).is_none() =>
             {
-                self.report(*at, "invalid timestamp argument".to_owned());
+                self.report(*offset, "invalid timestamp argument".to_owned());
             }
-            ("format", [(at, Some(template)), _]) => {
+            ("format", [(offset, Some(template)), _]) => {
                 if let Some(Node::List(items)) = call.arguments.first().map(|it| &it.node) {
                     let types = items
                         .iter()
                         .map(|(item, _)| self.display_type(&self.types[item.id as usize]));
                     let found =
                         library::validate_format_string(template, &types.collect::<Vec<_>>());
-                    self.report_if_error(*at, found);
+                    self.report_if_error(*offset, found);
                 }
             }
-            ("bool" | "double" | "int" | "string" | "uint", [(at, _)]) => {
+            ("bool" | "double" | "int" | "string" | "uint", [(offset, _)]) => {
                 let value = match call.arguments.first().map(|it| &it.node) {
                     Some(Node::Constant(Constant::String(text))) => Value::text(text.as_str()),
                     Some(Node::Constant(Constant::Bytes(bytes))) => Value::Bytes(bytes[..].into()),
@@ -458,16 +459,16 @@ impl Checker {
                 };
                 if let Some(overload) = call.overloads.first() {
                     let found = (overload.run)(call, vec![value], &Meter::new(u64::MAX));
-                    self.report_if_error(*at, found.map(drop));
+                    self.report_if_error(*offset, found.map(drop));
                 }
             }
             _ => {}
         }
     }
 
-    fn report_if_error(&mut self, at: usize, found: Result<(), EvalError>) {
+    fn report_if_error(&mut self, offset: usize, found: Result<(), EvalError>) {
         if let Err(EvalError::Error(message)) = found {
-            self.report(at, message);
+            self.report(offset, message);
         }
     }
 
@@ -506,11 +507,11 @@ impl Checker {
         self.substitutions.resolve(&result, false)
     }
 
-    fn expect(&mut self, at: usize, expected: &Type, found: &Type) {
+    fn expect(&mut self, offset: usize, expected: &Type, found: &Type) {
         if !self.substitutions.is_assignable(expected, found) {
             let (expected, found) = (self.display_type(expected), self.display_type(found));
             self.report(
-                at,
+                offset,
                 format!("expected type '{expected}' but found '{found}'"),
             );
         }

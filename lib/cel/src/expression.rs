@@ -131,12 +131,12 @@ impl Node {
                 let Comprehension {
                     range,
                     accu_init: first,
-                    condition: goes_on,
+                    condition,
                     step,
                     result,
                     ..
                 } = fold.as_ref();
-                vec![range, first, goes_on, step, result]
+                vec![range, first, condition, step, result]
             }
         }
     }

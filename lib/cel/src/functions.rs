@@ -271,10 +271,10 @@ fn expand_signature(arguments: &[Type], result: &Type) -> Vec<(Vec<Type>, Type)>
     } else {
         return vec![(arguments.to_vec(), result.clone())];
     };
-    let with = |of: &Type, chosen: &Type| {
+    let with = |of: &Type, concrete: &Type| {
         of.substitute(&|number| {
             if number == letter {
-                chosen.clone()
+                concrete.clone()
             } else {
                 Type::Param(number)
             }
@@ -282,9 +282,9 @@ fn expand_signature(arguments: &[Type], result: &Type) -> Vec<(Vec<Type>, Type)>
     };
     types
         .iter()
-        .map(|chosen| {
-            let arguments = arguments.iter().map(|it| with(it, chosen)).collect();
-            (arguments, with(result, chosen))
+        .map(|concrete| {
+            let arguments = arguments.iter().map(|it| with(it, concrete)).collect();
+            (arguments, with(result, concrete))
         })
         .collect()
 }

@@ -158,7 +158,7 @@ pub fn regex_cost(text: &str) -> u64 {
     if !FUNCTIONS.iter().any(|name| text.contains(name)) {
         return 0;
     }
-    // An expression that does not parse compiles nothing.
+    // An expression that fails to parse has no cost, because its regular expressions are never compiled.
     let Ok(root) = parse::parse(text) else {
         return 0;
     };
@@ -178,7 +178,8 @@ pub fn regex_cost(text: &str) -> u64 {
 /// Maximum number of issues reported for one expression.
 const MAX_REPORTED_ISSUES: usize = 100;
 
-/// Each problem quotes its line, so a long expression reports only as many as fit into this.
+/// Maximum total size of the source lines that one compile error quotes. Each issue quotes its line, so fewer issues
+/// are reported for a long expression.
 const MAX_QUOTED_BYTES: usize = 128 * 1024;
 
 /// Formats each issue with its source line and a caret below its position.

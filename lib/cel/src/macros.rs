@@ -12,12 +12,12 @@ const SORTED: &str = "@sorted";
 /// Builds the global call `name(arguments)`, or expands it if it is a macro.
 pub fn global(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     name: &str,
     mut arguments: Vec<Expression>,
 ) -> Parsed {
     if name != "has" || arguments.len() != 1 {
-        return builder.call(at, name, arguments);
+        return builder.call(offset, name, arguments);
     }
     let argument = arguments.swap_remove(0);
     match argument.node {
@@ -28,7 +28,7 @@ pub fn global(
         } => {
             let test_only = true;
             builder.build(
-                at,
+                offset,
                 Node::Field {
                     of,
                     name,
@@ -46,7 +46,7 @@ pub fn global(
 /// Builds the member call `target.name(arguments)`, or expands it if it is a macro.
 pub fn member(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     target: Expression,
     name: &str,
     arguments: Vec<Expression>,
@@ -54,18 +54,20 @@ pub fn member(
     let count = arguments.len();
     match (name, count) {
         ("all" | "exists" | "exists_one" | "existsOne" | "filter" | "map", 2) | ("map", 3) => {
-            expand_one_variable(builder, at, target, name, arguments)
+            expand_one_variable(builder, offset, target, name, arguments)
         }
         ("all" | "exists" | "exists_one" | "existsOne", 3)
         | ("transformList" | "transformMap" | "transformMapEntry", 3 | 4) => {
-            expand_two_variables(builder, at, target, name, arguments)
+            expand_two_variables(builder, offset, target, name, arguments)
         }
-        ("optMap" | "optFlatMap", 2) => expand_optional_map(builder, at, target, name, arguments),
-        ("sortBy", 2) => sort_by(builder, at, target, arguments),
+        ("optMap" | "optFlatMap", 2) => {
+            expand_optional_map(builder, offset, target, name, arguments)
+        }
+        ("sortBy", 2) => sort_by(builder, offset, target, arguments),
         ("bind", 3) if matches!(&target.node, Node::Ident(name) if name == "cel") => {
-            expand_bind(builder, at, target, arguments)
+            expand_bind(builder, offset, target, arguments)
         }
-        _ => builder.member(at, target, name, arguments),
+        _ => builder.member(offset, target, name, arguments),
     }
 }
 
@@ -79,7 +81,7 @@ fn variable(of: &Expression) -> Parsed<String> {
 /// Expands a comprehension macro with one iteration variable.
 fn expand_one_variable(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     range: Expression,
     name: &str,
     mut arguments: Vec<Expression>,
@@ -87,21 +89,25 @@ fn expand_one_variable(
     let body = arguments.split_off(1);
     let item = variable(&arguments[0])?;
     let steps = match name {
-        "map" => collect(builder, at, body)?,
+        "map" => collect(builder, offset, body)?,
         "filter" => {
-            let kept = builder.name(at, &item)?;
+            let item_ident = builder.name(offset, &item)?;
             let condition = body.into_iter().next();
-            collect(builder, at, condition.into_iter().chain([kept]).collect())?
+            collect(
+                builder,
+                offset,
+                condition.into_iter().chain([item_ident]).collect(),
+            )?
         }
-        _ => quantify(builder, at, name, body)?,
+        _ => quantify(builder, offset, name, body)?,
     };
-    comprehension(builder, at, range, item, None, steps)
+    comprehension(builder, offset, range, item, None, steps)
 }
 
 /// Expands a comprehension macro with two iteration variables: the index or key, and the value.
 fn expand_two_variables(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     range: Expression,
     name: &str,
     mut arguments: Vec<Expression>,
@@ -113,15 +119,15 @@ fn expand_two_variables(
         return Err(Issue::new(arguments[1].offset, message));
     }
     let steps = match name {
-        "transformList" => collect(builder, at, body)?,
+        "transformList" => collect(builder, offset, body)?,
         "transformMap" => {
-            let key = builder.name(at, &key)?;
-            insert(builder, at, Some(key), body)?
+            let key = builder.name(offset, &key)?;
+            insert(builder, offset, Some(key), body)?
         }
-        "transformMapEntry" => insert(builder, at, None, body)?,
-        _ => quantify(builder, at, name, body)?,
+        "transformMapEntry" => insert(builder, offset, None, body)?,
+        _ => quantify(builder, offset, name, body)?,
     };
-    comprehension(builder, at, range, key, Some(value), steps)
+    comprehension(builder, offset, range, key, Some(value), steps)
 }
 
 /// The initial accumulator, loop condition, loop step and result of a comprehension.
@@ -134,14 +140,14 @@ struct LoopParts {
 
 fn comprehension(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     range: Expression,
     item: String,
     value: Option<String>,
     steps: LoopParts,
 ) -> Parsed {
     builder.build(
-        at,
+        offset,
         Node::Comprehension(Box::new(Comprehension {
             range,
             iter_var: item,
@@ -156,40 +162,43 @@ fn comprehension(
 }
 
 /// Splits the body of a macro into its optional filter condition and its final expression.
-fn split_body(at: usize, mut body: Vec<Expression>) -> Parsed<(Option<Expression>, Expression)> {
+fn split_body(
+    offset: usize,
+    mut body: Vec<Expression>,
+) -> Parsed<(Option<Expression>, Expression)> {
     match body.pop() {
         Some(last) => Ok((body.pop(), last)),
-        None => Err(Issue::new(at, "macro without a body")),
+        None => Err(Issue::new(offset, "macro without a body")),
     }
 }
 
 /// Builds `condition ? step : accumulator`, or returns `step` if there is no condition.
 fn only_if(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     condition: Option<Expression>,
     step: Expression,
 ) -> Parsed {
     match condition {
         None => Ok(step),
         Some(condition) => {
-            let unchanged = builder.name(at, ACCUMULATOR)?;
-            builder.call(at, "_?_:_", vec![condition, step, unchanged])
+            let unchanged = builder.name(offset, ACCUMULATOR)?;
+            builder.call(offset, "_?_:_", vec![condition, step, unchanged])
         }
     }
 }
 
 /// Builds a loop that collects items into a list.
-fn collect(builder: &mut AstBuilder, at: usize, body: Vec<Expression>) -> Parsed<LoopParts> {
-    let (condition, item) = split_body(at, body)?;
-    let accumulator = builder.name(at, ACCUMULATOR)?;
-    let added = builder.build(at, Node::List(vec![(item, false)]))?;
-    let step = builder.call(at, "_+_", vec![accumulator, added])?;
+fn collect(builder: &mut AstBuilder, offset: usize, body: Vec<Expression>) -> Parsed<LoopParts> {
+    let (condition, item) = split_body(offset, body)?;
+    let accumulator = builder.name(offset, ACCUMULATOR)?;
+    let added = builder.build(offset, Node::List(vec![(item, false)]))?;
+    let step = builder.call(offset, "_+_", vec![accumulator, added])?;
     Ok(LoopParts {
-        accu_init: builder.build(at, Node::List(Vec::new()))?,
-        condition: builder.constant(at, Constant::Bool(true))?,
-        step: only_if(builder, at, condition, step)?,
-        result: builder.name(at, ACCUMULATOR)?,
+        accu_init: builder.build(offset, Node::List(Vec::new()))?,
+        condition: builder.constant(offset, Constant::Bool(true))?,
+        step: only_if(builder, offset, condition, step)?,
+        result: builder.name(offset, ACCUMULATOR)?,
     })
 }
 
@@ -197,107 +206,107 @@ fn collect(builder: &mut AstBuilder, at: usize, body: Vec<Expression>) -> Parsed
 /// no key.
 fn insert(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     key: Option<Expression>,
     body: Vec<Expression>,
 ) -> Parsed<LoopParts> {
-    let (condition, value) = split_body(at, body)?;
-    let accumulator = builder.name(at, ACCUMULATOR)?;
+    let (condition, value) = split_body(offset, body)?;
+    let accumulator = builder.name(offset, ACCUMULATOR)?;
     let arguments = std::iter::once(accumulator)
         .chain(key)
         .chain([value])
         .collect();
-    let step = builder.call(at, "cel.@mapInsert", arguments)?;
+    let step = builder.call(offset, "cel.@mapInsert", arguments)?;
     Ok(LoopParts {
-        accu_init: builder.build(at, Node::Map(Vec::new()))?,
-        condition: builder.constant(at, Constant::Bool(true))?,
-        step: only_if(builder, at, condition, step)?,
-        result: builder.name(at, ACCUMULATOR)?,
+        accu_init: builder.build(offset, Node::Map(Vec::new()))?,
+        condition: builder.constant(offset, Constant::Bool(true))?,
+        step: only_if(builder, offset, condition, step)?,
+        result: builder.name(offset, ACCUMULATOR)?,
     })
 }
 
 /// Builds the loop of `all`, `exists` or `exists_one`.
 fn quantify(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     name: &str,
     body: Vec<Expression>,
 ) -> Parsed<LoopParts> {
-    let (_, condition) = split_body(at, body)?;
-    let accumulator = builder.name(at, ACCUMULATOR)?;
+    let (_, condition) = split_body(offset, body)?;
+    let accumulator = builder.name(offset, ACCUMULATOR)?;
     match name {
         "all" => {
-            let so_far = builder.name(at, ACCUMULATOR)?;
+            let previous = builder.name(offset, ACCUMULATOR)?;
             Ok(LoopParts {
-                accu_init: builder.constant(at, Constant::Bool(true))?,
-                condition: builder.call(at, "@not_strictly_false", vec![so_far])?,
-                step: builder.call(at, "_&&_", vec![accumulator, condition])?,
-                result: builder.name(at, ACCUMULATOR)?,
+                accu_init: builder.constant(offset, Constant::Bool(true))?,
+                condition: builder.call(offset, "@not_strictly_false", vec![previous])?,
+                step: builder.call(offset, "_&&_", vec![accumulator, condition])?,
+                result: builder.name(offset, ACCUMULATOR)?,
             })
         }
         "exists" => {
-            let so_far = builder.name(at, ACCUMULATOR)?;
-            let none = builder.call(at, "!_", vec![so_far])?;
+            let previous = builder.name(offset, ACCUMULATOR)?;
+            let none = builder.call(offset, "!_", vec![previous])?;
             Ok(LoopParts {
-                accu_init: builder.constant(at, Constant::Bool(false))?,
-                condition: builder.call(at, "@not_strictly_false", vec![none])?,
-                step: builder.call(at, "_||_", vec![accumulator, condition])?,
-                result: builder.name(at, ACCUMULATOR)?,
+                accu_init: builder.constant(offset, Constant::Bool(false))?,
+                condition: builder.call(offset, "@not_strictly_false", vec![none])?,
+                step: builder.call(offset, "_||_", vec![accumulator, condition])?,
+                result: builder.name(offset, ACCUMULATOR)?,
             })
         }
         _ => {
-            let one = builder.constant(at, Constant::Int(1))?;
-            let more = builder.call(at, "_+_", vec![accumulator, one])?;
-            let count = builder.name(at, ACCUMULATOR)?;
-            let one = builder.constant(at, Constant::Int(1))?;
+            let one = builder.constant(offset, Constant::Int(1))?;
+            let more = builder.call(offset, "_+_", vec![accumulator, one])?;
+            let count = builder.name(offset, ACCUMULATOR)?;
+            let one = builder.constant(offset, Constant::Int(1))?;
             Ok(LoopParts {
-                accu_init: builder.constant(at, Constant::Int(0))?,
-                condition: builder.constant(at, Constant::Bool(true))?,
-                step: only_if(builder, at, Some(condition), more)?,
-                result: builder.call(at, "_==_", vec![count, one])?,
+                accu_init: builder.constant(offset, Constant::Int(0))?,
+                condition: builder.constant(offset, Constant::Bool(true))?,
+                step: only_if(builder, offset, Some(condition), more)?,
+                result: builder.call(offset, "_==_", vec![count, one])?,
             })
         }
     }
 }
 
-/// Builds an expression that binds `name` to `value` within `within`.
+/// Builds an expression that evaluates `body` with the variable `name` bound to `value`.
 fn bind(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     name: &str,
     value: Expression,
-    within: Expression,
+    body: Expression,
 ) -> Parsed {
     let fold = Comprehension {
-        range: builder.build(at, Node::List(Vec::new()))?,
+        range: builder.build(offset, Node::List(Vec::new()))?,
         iter_var: UNUSED.to_owned(),
         iter_var2: None,
         accu_var: name.to_owned(),
         accu_init: value,
-        condition: builder.constant(at, Constant::Bool(false))?,
-        step: builder.name(at, name)?,
-        result: within,
+        condition: builder.constant(offset, Constant::Bool(false))?,
+        step: builder.name(offset, name)?,
+        result: body,
     };
-    builder.build(at, Node::Comprehension(Box::new(fold)))
+    builder.build(offset, Node::Comprehension(Box::new(fold)))
 }
 
-/// Expands `cel.bind(name, value, within)`. The identifier `cel` stays in the tree, so the macro is only available
-/// where that variable is declared.
+/// Expands `cel.bind(name, value, body)`. The identifier `cel` stays in the tree, so the macro is only available where
+/// that variable is declared.
 fn expand_bind(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     cel: Expression,
     mut arguments: Vec<Expression>,
 ) -> Parsed {
-    let (within, value) = (arguments.swap_remove(2), arguments.swap_remove(1));
-    let bound = bind(builder, at, &variable(&arguments[0])?, value, within)?;
-    bind(builder, at, "cel", cel, bound)
+    let (body, value) = (arguments.swap_remove(2), arguments.swap_remove(1));
+    let bound = bind(builder, offset, &variable(&arguments[0])?, value, body)?;
+    bind(builder, offset, "cel", cel, bound)
 }
 
 /// Expands `optMap` and `optFlatMap`, which transform the value of an optional if it has one.
 fn expand_optional_map(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     target: Expression,
     name: &str,
     arguments: Vec<Expression>,
@@ -307,28 +316,28 @@ fn expand_optional_map(
         return Err(Issue::new(arguments[0].offset, message));
     };
     let variable = variable.clone();
-    let (_, body) = split_body(at, arguments)?;
+    let (_, body) = split_body(offset, arguments)?;
     let target_copy = builder.copy(&target)?;
-    let value = builder.member(at, target_copy, "value", Vec::new())?;
-    let mut mapped = bind(builder, at, &variable, value, body)?;
+    let value = builder.member(offset, target_copy, "value", Vec::new())?;
+    let mut mapped = bind(builder, offset, &variable, value, body)?;
     if name == "optMap" {
-        mapped = builder.call(at, "optional.of", vec![mapped])?;
+        mapped = builder.call(offset, "optional.of", vec![mapped])?;
     }
-    let has_value = builder.member(at, target, "hasValue", Vec::new())?;
-    let none = builder.call(at, "optional.none", Vec::new())?;
-    builder.call(at, "_?_:_", vec![has_value, mapped, none])
+    let has_value = builder.member(offset, target, "hasValue", Vec::new())?;
+    let none = builder.call(offset, "optional.none", Vec::new())?;
+    builder.call(offset, "_?_:_", vec![has_value, mapped, none])
 }
 
 /// Expands `sortBy`, which sorts a list by a key computed from each item.
 fn sort_by(
     builder: &mut AstBuilder,
-    at: usize,
+    offset: usize,
     target: Expression,
     arguments: Vec<Expression>,
 ) -> Parsed {
-    let list = builder.name(at, SORTED)?;
-    let keys = expand_one_variable(builder, at, list, "map", arguments)?;
-    let list = builder.name(at, SORTED)?;
-    let sorted = builder.member(at, list, "@sortByAssociatedKeys", vec![keys])?;
-    bind(builder, at, SORTED, target, sorted)
+    let list = builder.name(offset, SORTED)?;
+    let keys = expand_one_variable(builder, offset, list, "map", arguments)?;
+    let list = builder.name(offset, SORTED)?;
+    let sorted = builder.member(offset, list, "@sortByAssociatedKeys", vec![keys])?;
+    bind(builder, offset, SORTED, target, sorted)
 }

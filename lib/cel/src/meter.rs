@@ -16,8 +16,8 @@ impl EvalError {
     }
 }
 
-/// Maximum work steps in one evaluation, which take a few tenths of a second. The Kubernetes cost model misses some
-/// work, such as the deep comparison of two large, equal values.
+/// Maximum number of work steps in one evaluation. Reaching it takes a few tenths of a second. This limit is needed
+/// because the Kubernetes cost model misses some work, such as the deep comparison of two large, equal values.
 const MAX_WORK_STEPS: u64 = 10_000_000;
 /// Number of string bytes that count as one work step.
 pub const BYTES_PER_STEP: usize = 64;

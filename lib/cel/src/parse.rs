@@ -55,8 +55,8 @@ pub fn parse(text: &str) -> Parsed {
     match parser.peek() {
         TokenKind::End => Ok(expression),
         other => {
-            let shown = other.display();
-            Err(parser.syntax_error(format!("extraneous input '{shown}' expecting <EOF>")))
+            let token_text = other.display();
+            Err(parser.syntax_error(format!("extraneous input '{token_text}' expecting <EOF>")))
         }
     }
 }
@@ -78,22 +78,22 @@ impl Parser {
         &self.token().kind
     }
 
-    fn at(&self) -> usize {
+    fn offset(&self) -> usize {
         self.token().offset
     }
 
     fn syntax_error(&self, message: String) -> Issue {
-        Issue::new(self.at(), format!("Syntax error: {message}"))
+        Issue::new(self.offset(), format!("Syntax error: {message}"))
     }
 
-    fn is(&self, symbol: &str) -> bool {
+    fn next_is(&self, symbol: &str) -> bool {
         matches!(self.peek(), TokenKind::Symbol(found) if *found == symbol)
     }
 
     /// Consumes the next token if it is `symbol`, and returns its offset.
     fn take(&mut self, symbol: &str) -> Option<usize> {
-        let at = self.at();
-        self.is(symbol).then(|| {
+        let at = self.offset();
+        self.next_is(symbol).then(|| {
             self.next += 1;
             at
         })
@@ -103,8 +103,10 @@ impl Parser {
         match self.take(symbol) {
             Some(at) => Ok(at),
             None => {
-                let shown = self.peek().display();
-                Err(self.syntax_error(format!("mismatched input '{shown}' expecting '{symbol}'")))
+                let token_text = self.peek().display();
+                Err(self.syntax_error(format!(
+                    "mismatched input '{token_text}' expecting '{symbol}'"
+                )))
             }
         }
     }
@@ -115,14 +117,16 @@ impl Parser {
             self.next += 1;
             return Ok(name);
         }
-        let shown = self.peek().display();
-        Err(self.syntax_error(format!("mismatched input '{shown}' expecting IDENTIFIER")))
+        let token_text = self.peek().display();
+        Err(self.syntax_error(format!(
+            "mismatched input '{token_text}' expecting IDENTIFIER"
+        )))
     }
 
     fn expression(&mut self) -> Parsed {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(Issue::new(self.at(), TOO_DEEP));
+            return Err(Issue::new(self.offset(), TOO_DEEP));
         }
         let condition = self.logic("||")?;
         let result = match self.take("?") {
@@ -145,29 +149,35 @@ impl Parser {
             _ => ("_&&_", None),
         };
         let mut terms = Vec::new();
-        let mut signs = Vec::new();
+        let mut operator_offsets = Vec::new();
         loop {
             terms.push(match inner {
                 Some(inner) => self.logic(inner)?,
                 None => self.operators(RELATION)?,
             });
             match self.take(symbol) {
-                Some(at) => signs.push(at),
-                None => return self.balance(name, terms, &signs),
+                Some(at) => operator_offsets.push(at),
+                None => return self.balance(name, terms, &operator_offsets),
             }
         }
     }
 
-    fn balance(&mut self, name: &str, mut terms: Vec<Expression>, signs: &[usize]) -> Parsed {
-        if signs.is_empty() {
+    fn balance(
+        &mut self,
+        name: &str,
+        mut terms: Vec<Expression>,
+        operator_offsets: &[usize],
+    ) -> Parsed {
+        if operator_offsets.is_empty() {
             // There is one more term than operators, so exactly one term remains.
             return Ok(terms.swap_remove(0));
         }
-        let middle = signs.len() / 2;
+        let middle = operator_offsets.len() / 2;
         let right = terms.split_off(middle + 1);
-        let left = self.balance(name, terms, &signs[..middle])?;
-        let right = self.balance(name, right, &signs[middle + 1..])?;
-        self.builder.call(signs[middle], name, vec![left, right])
+        let left = self.balance(name, terms, &operator_offsets[..middle])?;
+        let right = self.balance(name, right, &operator_offsets[middle + 1..])?;
+        self.builder
+            .call(operator_offsets[middle], name, vec![left, right])
     }
 
     /// Returns the function name and precedence of the next token if it is a binary operator.
@@ -196,7 +206,7 @@ impl Parser {
             .operator()
             .filter(|(_, precedence)| *precedence >= min_precedence)
         {
-            let at = self.at();
+            let at = self.offset();
             self.next += 1;
             let right = self.operators(precedence + 1)?;
             left = self.builder.call(at, name, vec![left, right])?;
@@ -250,7 +260,7 @@ impl Parser {
                 let index = self.expression()?;
                 self.expect("]")?;
                 result = self.builder.call(at, name, vec![result, index])?;
-            } else if self.is("{") {
+            } else if self.next_is("{") {
                 let Some(name) = result.qualified() else {
                     return Ok(result);
                 };
@@ -266,7 +276,7 @@ impl Parser {
     /// Parses the field selection or method call that follows a dot.
     fn selector(&mut self, at: usize, of: Expression) -> Parsed {
         let is_optional = self.take("?").is_some();
-        let name_at = self.at();
+        let name_at = self.offset();
         let name = match self.peek() {
             TokenKind::Quoted(name) => {
                 let name = name.clone();
@@ -334,7 +344,7 @@ impl Parser {
     }
 
     fn primary(&mut self) -> Parsed {
-        let at = self.at();
+        let at = self.offset();
         if self.take("(").is_some() {
             let inner = self.expression()?;
             self.expect(")")?;
@@ -372,7 +382,7 @@ impl Parser {
     }
 
     fn atom(&mut self) -> Parsed {
-        let at = self.at();
+        let at = self.offset();
         let constant = match self.peek().clone() {
             TokenKind::Int(_) | TokenKind::Uint(_) | TokenKind::Double(_) => {
                 return self.number(false);
@@ -405,12 +415,14 @@ impl Parser {
     }
 
     fn expected_operand_error(&self) -> Issue {
-        let shown = self.peek().display();
-        self.syntax_error(format!("mismatched input '{shown}' expecting {OPERAND}"))
+        let token_text = self.peek().display();
+        self.syntax_error(format!(
+            "mismatched input '{token_text}' expecting {OPERAND}"
+        ))
     }
 
     fn number(&mut self, negative: bool) -> Parsed {
-        let at = self.at();
+        let at = self.offset();
         let symbol = if negative { "-" } else { "" };
         let digits = |text: &str| match text.strip_prefix("0x") {
             Some(digits) => (format!("{symbol}{digits}"), 16),
@@ -446,8 +458,8 @@ mod tests {
     use super::*;
 
     /// Formats a tree as an S-expression.
-    fn shown(of: &Expression) -> String {
-        let list = |items: &[Expression]| items.iter().map(shown).collect::<Vec<_>>().join(" ");
+    fn to_sexpr(of: &Expression) -> String {
+        let list = |items: &[Expression]| items.iter().map(to_sexpr).collect::<Vec<_>>().join(" ");
         match &of.node {
             Node::Constant(Constant::Int(number)) => number.to_string(),
             Node::Constant(other) => format!("{other:?}"),
@@ -457,10 +469,14 @@ mod tests {
                 name,
                 test_only,
             } => {
-                format!("{}.{name}{}", shown(of), if *test_only { "?" } else { "" })
+                format!(
+                    "{}.{name}{}",
+                    to_sexpr(of),
+                    if *test_only { "?" } else { "" }
+                )
             }
             Node::Call(call) => {
-                let target = call.target.as_ref().map(|target| shown(target) + " ");
+                let target = call.target.as_ref().map(|target| to_sexpr(target) + " ");
                 let target = target.unwrap_or_default();
                 format!("({} {target}{})", call.name, list(&call.arguments))
             }
@@ -481,7 +497,7 @@ mod tests {
             ("-9223372036854775808", "-9223372036854775808"),
             ("a.?b", "(_?._ a String(\"b\"))"),
         ] {
-            assert_eq!(shown(&parse(text).expect(text)), tree, "{text}");
+            assert_eq!(to_sexpr(&parse(text).expect(text)), tree, "{text}");
         }
     }
 

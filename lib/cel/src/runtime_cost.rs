@@ -30,7 +30,8 @@ fn regex_match_cost(text: u64, pattern: u64) -> u64 {
 pub fn cost_before_call(call: &Call, values: &[Value<'_>]) -> u64 {
     let size = |index: usize| values.get(index).map_or(0, Value::size);
     let is_text = |index: usize| matches!(values.get(index), Some(Value::String(_)));
-    let long = |index: usize| matches!(values.get(index), Some(Value::String(_) | Value::Bytes(_)));
+    let is_string_or_bytes =
+        |index: usize| matches!(values.get(index), Some(Value::String(_) | Value::Bytes(_)));
     match call.name.as_str() {
         "isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf" => {
             values.first().map_or(0, traversal)
@@ -38,7 +39,9 @@ pub fn cost_before_call(call: &Call, values: &[Value<'_>]) -> u64 {
         "url" | "lowerAscii" | "upperAscii" | "substring" | "trim" | "cidr" | "isIP" | "isCIDR"
         | "quantity" | "isQuantity" | "semver" | "isSemver" | "startsWith" | "endsWith"
         | "strings.quote" | "format" => factor(size(0), STRING_TRAVERSAL_COST),
-        "ip" | "string" | "bytes" if long(0) => factor(size(0), STRING_TRAVERSAL_COST),
+        "ip" | "string" | "bytes" if is_string_or_bytes(0) => {
+            factor(size(0), STRING_TRAVERSAL_COST)
+        }
         "replace" | "split" | "ip.isCanonical" => factor(size(0), 2.0 * STRING_TRAVERSAL_COST),
         "find" | "findAll" | "matches" => regex_match_cost(size(0), size(1)),
         "contains" => factor(size(0), STRING_TRAVERSAL_COST)
@@ -72,7 +75,7 @@ pub fn cost_before_call(call: &Call, values: &[Value<'_>]) -> u64 {
         "sets.contains" | "sets.intersects" => 1 + size(0).saturating_mul(size(1)),
         "sets.equivalent" => 1 + size(0).saturating_mul(size(1)).saturating_mul(2),
         "@in" if matches!(values.get(1), Some(Value::List(_))) => size(1),
-        "_+_" if long(0) => factor(size(0) + size(1), STRING_TRAVERSAL_COST),
+        "_+_" if is_string_or_bytes(0) => factor(size(0) + size(1), STRING_TRAVERSAL_COST),
         "_==_" | "_!=_" | "_<_" | "_<=_" | "_>_" | "_>=_" => {
             factor(size(0).min(size(1)), STRING_TRAVERSAL_COST)
         }

@@ -168,7 +168,7 @@ fn expensive_expressions_exceed_the_limit() {
     let range = "lists.range(1000)";
     let nested = format!("{range}.all(a, {range}.all(b, a + b >= 0))");
     assert_eq!(value(&nested), "too costly");
-    // Strings that double in size, and large values that are compared repeatedly.
+    // The limits also stop strings that repeatedly double in size, and repeated comparisons of large values.
     let doubled = (0..30).fold("'ab'".to_owned(), |text, _| {
         format!("[{text}].map(x, x + x)[0]")
     });
@@ -245,7 +245,7 @@ fn result_type_and_cost_are_known_statically() {
 #[test]
 fn constant_arguments_are_validated_at_compile_time() {
     let shape = Arc::new(object([field("namespace", short_text())]));
-    let given = json!({"namespace": "a"});
+    let input = json!({"namespace": "a"});
     let compiled = |text| Program::compile(text, &shape, &[("self", shape.type_of())]);
     for text in [
         "self.namespace == 'a' && self.__namespace__ == 'a' && has(self.namespace)",
@@ -255,8 +255,8 @@ fn constant_arguments_are_validated_at_compile_time() {
         "string(duration('1000h')) == '3600000s'",
     ] {
         let program = compiled(text).expect(text);
-        let own = Value::from_json(&given, &shape).expect("data should match the schema");
-        let found = program.evaluate(vec![("self", own)], &Meter::new(1000));
+        let self_value = Value::from_json(&input, &shape).expect("data should match the schema");
+        let found = program.evaluate(vec![("self", self_value)], &Meter::new(1000));
         assert!(matches!(found, Ok(Value::Bool(true))), "{text}");
     }
     for (text, expected) in [

@@ -39,7 +39,7 @@ impl TokenKind {
     }
 }
 
-/// Longer symbols come first, so that `<=` is not lexed as `<`.
+/// Operators and punctuation. Longer symbols come first, so that `<=` is not lexed as `<`.
 const SYMBOLS: [&str; 24] = [
     "==", "!=", "<=", ">=", "&&", "||", "<", ">", "[", "]", "{", "}", "(", ")", ".", ",", "-", "!",
     "?", ":", "+", "*", "/", "%",
@@ -49,12 +49,12 @@ const SYMBOLS: [&str; 24] = [
 pub fn tokenize(text: &str) -> Result<Vec<Token>, (usize, String)> {
     let mut lexer = Lexer {
         chars: text.chars().collect(),
-        at: 0,
+        position: 0,
     };
     let mut tokens = Vec::new();
     loop {
         lexer.skip();
-        let at = lexer.at;
+        let at = lexer.position;
         let kind = lexer.next_token()?;
         let done = kind == TokenKind::End;
         tokens.push(Token { offset: at, kind });
@@ -66,12 +66,12 @@ pub fn tokenize(text: &str) -> Result<Vec<Token>, (usize, String)> {
 
 struct Lexer {
     chars: Vec<char>,
-    at: usize,
+    position: usize,
 }
 
 impl Lexer {
     fn peek(&self, ahead: usize) -> Option<char> {
-        self.chars.get(self.at + ahead).copied()
+        self.chars.get(self.position + ahead).copied()
     }
 
     fn starts_with(&self, text: &str) -> bool {
@@ -84,10 +84,10 @@ impl Lexer {
     fn skip(&mut self) {
         while let Some(ch) = self.peek(0) {
             if matches!(ch, ' ' | '\t' | '\r' | '\n' | '\u{c}') {
-                self.at += 1;
+                self.position += 1;
             } else if self.starts_with("//") {
                 while self.peek(0).is_some_and(|ch| ch != '\n') {
-                    self.at += 1;
+                    self.position += 1;
                 }
             } else {
                 return;
@@ -96,12 +96,12 @@ impl Lexer {
     }
 
     fn take_while(&mut self, keep: impl Fn(char) -> bool) -> String {
-        let mut taken = String::new();
+        let mut consumed = String::new();
         while let Some(ch) = self.peek(0).filter(|ch| keep(*ch)) {
-            taken.push(ch);
-            self.at += 1;
+            consumed.push(ch);
+            self.position += 1;
         }
-        taken
+        consumed
     }
 
     fn next_token(&mut self) -> Result<TokenKind, (usize, String)> {
@@ -120,8 +120,8 @@ impl Lexer {
             return Ok(TokenKind::Ident(name));
         }
         if first == '`' {
-            let start = self.at;
-            self.at += 1;
+            let start = self.position;
+            self.position += 1;
             let name = self.take_while(|ch| {
                 ch.is_ascii_alphanumeric() || matches!(ch, '_' | '.' | '-' | '/' | ' ')
             });
@@ -131,16 +131,16 @@ impl Lexer {
                     "Syntax error: token recognition error at: '`'".into(),
                 ));
             }
-            self.at += 1;
+            self.position += 1;
             return Ok(TokenKind::Quoted(name));
         }
         match SYMBOLS.into_iter().find(|symbol| self.starts_with(symbol)) {
             Some(symbol) => {
-                self.at += symbol.len();
+                self.position += symbol.len();
                 Ok(TokenKind::Symbol(symbol))
             }
             None => Err((
-                self.at,
+                self.position,
                 format!("Syntax error: token recognition error at: '{first}'"),
             )),
         }
@@ -149,7 +149,7 @@ impl Lexer {
     fn number(&mut self) -> TokenKind {
         let digit = |ch: char| ch.is_ascii_digit();
         if self.starts_with("0x") && self.peek(2).is_some_and(|next| next.is_ascii_hexdigit()) {
-            self.at += 2;
+            self.position += 2;
             let digits = self.take_while(|ch| ch.is_ascii_hexdigit());
             return self.integer_token(format!("0x{digits}"));
         }
@@ -157,7 +157,7 @@ impl Lexer {
         let mut double = false;
         if self.peek(0) == Some('.') && self.peek(1).is_some_and(digit) {
             double = true;
-            self.at += 1;
+            self.position += 1;
             text.push('.');
             text += &self.take_while(digit);
         }
@@ -167,7 +167,7 @@ impl Lexer {
                 double = true;
                 for _ in 0..=signed {
                     text.extend(self.peek(0));
-                    self.at += 1;
+                    self.position += 1;
                 }
                 text += &self.take_while(digit);
             }
@@ -181,7 +181,7 @@ impl Lexer {
 
     fn integer_token(&mut self, text: String) -> TokenKind {
         if matches!(self.peek(0), Some('u' | 'U')) {
-            self.at += 1;
+            self.position += 1;
             return TokenKind::Uint(text);
         }
         TokenKind::Int(text)
@@ -189,7 +189,7 @@ impl Lexer {
 
     /// Lexes a string or bytes literal, if one starts at the current position.
     fn quoted(&mut self) -> Result<Option<TokenKind>, (usize, String)> {
-        let start = self.at;
+        let start = self.position;
         let prefix: String = (0..2)
             .map_while(|ahead| self.peek(ahead).filter(char::is_ascii_alphabetic))
             .collect::<String>()
@@ -204,14 +204,14 @@ impl Lexer {
         let Some(quote @ ('"' | '\'')) = self.peek(prefix.len()) else {
             return Ok(None);
         };
-        self.at += prefix.len();
+        self.position += prefix.len();
         let long: String = [quote; 3].iter().collect();
         let end = if self.starts_with(&long) {
             long
         } else {
             quote.to_string()
         };
-        self.at += end.len();
+        self.position += end.len();
         let mut content = Vec::new();
         while !self.starts_with(&end) {
             let ch = self.peek(0).filter(|ch| {
@@ -219,11 +219,11 @@ impl Lexer {
                 end.len() == 3 || !matches!(ch, '\n' | '\r')
             });
             let Some(ch) = ch else {
-                let shown: String = self.chars[start..self.at].iter().collect();
-                let message = format!("Syntax error: token recognition error at: '{shown}'");
+                let literal: String = self.chars[start..self.position].iter().collect();
+                let message = format!("Syntax error: token recognition error at: '{literal}'");
                 return Err((start, message));
             };
-            self.at += 1;
+            self.position += 1;
             if ch == '\\' && !raw {
                 self.escape(bytes, &mut content)?;
             } else {
@@ -231,7 +231,7 @@ impl Lexer {
                 content.extend_from_slice(ch.encode_utf8(&mut buffer).as_bytes());
             }
         }
-        self.at += end.len();
+        self.position += end.len();
         if bytes {
             return Ok(Some(TokenKind::Bytes(content)));
         }
@@ -243,10 +243,10 @@ impl Lexer {
 
     /// Decodes the escape sequence that follows a backslash.
     fn escape(&mut self, bytes: bool, content: &mut Vec<u8>) -> Result<(), (usize, String)> {
-        let start = self.at - 1;
+        let start = self.position - 1;
         let invalid = || (start, "unable to unescape string".to_owned());
         let ch = self.peek(0).ok_or_else(invalid)?;
-        self.at += 1;
+        self.position += 1;
         let plain = match ch {
             'a' => 0x07,
             'b' => 0x08,
@@ -262,7 +262,7 @@ impl Lexer {
                     'u' if !bytes => (4, 16),
                     'U' if !bytes => (8, 16),
                     '0'..='3' => {
-                        self.at -= 1;
+                        self.position -= 1;
                         (3, 8)
                     }
                     _ => return Err(invalid()),
@@ -271,7 +271,7 @@ impl Lexer {
                 for _ in 0..digits {
                     let digit = self.peek(0).and_then(|ch| ch.to_digit(radix));
                     number = number * radix + digit.ok_or_else(invalid)?;
-                    self.at += 1;
+                    self.position += 1;
                 }
                 if bytes {
                     // Two hexadecimal digits, or three octal digits that start with 0 to 3, always fit in one byte.

@@ -220,8 +220,9 @@ impl fmt::Display for Type {
     }
 }
 
-/// Type inference steps that any expression may take, and additional steps for each of its nodes. Each `.map(x, {x:
-/// x})` doubles the size of a type; ordinary expressions take a few dozen steps per node.
+/// Step budget of type inference: a base for every expression, plus an amount for each of its nodes. The budget is
+/// needed because each `.map(x, {x: x})` doubles the size of a type. Ordinary expressions take a few dozen steps per
+/// node.
 const BASE_STEPS: usize = 10_000;
 const STEPS_PER_NODE: usize = 200;
 

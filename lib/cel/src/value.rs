@@ -106,8 +106,11 @@ impl<'a> Value<'a> {
     /// Converts JSON according to its schema. A mismatch is an error, because rules are only evaluated on objects that
     /// passed schema validation.
     pub fn from_json(json: &'a Json, shape: &'a Shape) -> EvalResult<'a> {
-        let mismatch =
-            |wanted: &str| Err(EvalError::Error(format!("invalid data, expected {wanted}")));
+        let mismatch = |expected: &str| {
+            Err(EvalError::Error(format!(
+                "invalid data, expected {expected}"
+            )))
+        };
         if json.is_null() {
             return if shape.nullable {
                 Ok(Value::Null)

@@ -29,8 +29,8 @@ impl Client {
             };
             let reply = self
                 .servers
-                .call(&operation, Repeat::Unsafe, |channel, allowed| {
-                    let request = with_timeout(message.clone(), allowed);
+                .call(&operation, Repeat::Unsafe, |channel, timeout| {
+                    let request = with_timeout(message.clone(), timeout);
                     async move { resources(channel).bind(request).await }
                 })
                 .await?;

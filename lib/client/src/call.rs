@@ -25,7 +25,8 @@ pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(15);
 /// Timeout of one read attempt, after which the next server is tried.
 const READ_ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Backoff between rounds over all servers. It grows from a local round trip to about the duration of an election.
+/// Initial backoff between rounds over all servers, about a local round trip. It doubles up to `MAX_BACKOFF`, about the
+/// duration of an election.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_BACKOFF: Duration = Duration::from_millis(400);
 
@@ -164,16 +165,16 @@ impl Servers {
             if remaining.is_zero() {
                 break;
             }
-            let allowed = match repeat {
+            let attempt_timeout = match repeat {
                 Repeat::Safe => remaining.min(READ_ATTEMPT_DEADLINE),
                 Repeat::Unsafe => remaining,
             };
-            let sending = send(headers.attach(connection.channel.clone()), allowed);
+            let sending = send(headers.attach(connection.channel.clone()), attempt_timeout);
             let outcome = tokio::select! {
                 biased;
-                outcome = tokio::time::timeout(allowed, sending) => outcome.map_err(|_| {
+                outcome = tokio::time::timeout(attempt_timeout, sending) => outcome.map_err(|_| {
                     self.pool.suspect(&connection);
-                    format!("no response within {} ms", allowed.as_millis())
+                    format!("no response within {} ms", attempt_timeout.as_millis())
                 }),
                 () = abandoned(&connection) => Err("the server has lost quorum".to_owned()),
             };
@@ -204,7 +205,8 @@ impl Servers {
                     error,
                 } => {
                     tracing::debug!(operation, attempt, %error, "retrying the request");
-                    // A server's response explains more than an unreachable address.
+                    // Prefer reporting an error from a server over a later connection error, because it is more
+                    // informative.
                     if error.status().is_some() || !matches!(last, Some(Error::Status(_))) {
                         last = Some(error);
                     }

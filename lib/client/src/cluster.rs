@@ -183,8 +183,8 @@ impl Client {
         })
     }
 
-    /// Streams a backup of the entire cluster state. Only the file's checksum distinguishes a complete stream from a
-    /// truncated one. `without_key` omits the encryption key for Secrets.
+    /// Streams a backup of the entire cluster state. The caller must verify the backup's checksum, which is the only
+    /// way to detect a truncated stream. `without_key` omits the encryption key for Secrets.
     pub fn backup(&self, without_key: bool) -> BoxFuture<'_, Result<Backup, Error>> {
         Box::pin(async move {
             let stream = self
@@ -215,7 +215,7 @@ impl Client {
     /// Rotates the encryption key for Secrets.
     pub fn rotate_secrets(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            // An extra key is harmless, so the request can be retried.
+            // If a retry rotates twice, the extra key is harmless, so the request can be retried.
             self.servers
                 .call("rotate secrets", Repeat::Safe, |channel, timeout| {
                     let request = with_timeout(v1::RotateSecretsRequest {}, timeout);

@@ -16,7 +16,8 @@ use crate::{Client, PatchType};
 const QUEUE_CAPACITY: usize = 1024;
 /// Maximum number of events and objects in the caches, as in client-go.
 const MAX_CACHE_ENTRIES: usize = 4096;
-/// Per-object rate limit, as in client-go: the burst size, and below it the seconds per additional event.
+/// Burst size of the per-object rate limit, as in client-go. After the burst, one event is allowed every
+/// `REFILL_INTERVAL_SECONDS`.
 const BURST: u32 = 25;
 const REFILL_INTERVAL_SECONDS: i64 = 300;
 /// Maximum length of the object's name within the event's name, which is limited to 253 characters.
@@ -138,12 +139,12 @@ impl EventWriter {
 
     /// Increments the count of an identical earlier event. Returns false if there is none.
     async fn increment_count(&mut self, identity: &str, time: &str) -> bool {
-        let Some(known) = self.written.get_mut(identity) else {
+        let Some(existing) = self.written.get_mut(identity) else {
             return false;
         };
-        known.count += 1;
-        let patch = json!({"count": known.count, "lastTimestamp": time});
-        let (namespace, name) = (&known.namespace, &known.name);
+        existing.count += 1;
+        let patch = json!({"count": existing.count, "lastTimestamp": time});
+        let (namespace, name) = (&existing.namespace, &existing.name);
         let patched = self
             .client
             .patch(kinds::EVENT, namespace, name, "", PatchType::Merge, &patch)
@@ -254,7 +255,7 @@ impl<T> BoundedCache<T> {
 
     fn remove(&mut self, key: &str) {
         if self.entries.remove(key).is_some() {
-            self.order.retain(|kept| kept != key);
+            self.order.retain(|entry| entry != key);
         }
     }
 }

@@ -111,7 +111,7 @@ impl Informer {
 
     /// Waits until the task exits by itself, which happens when the channel's receiver is dropped.
     pub async fn finished(mut self) {
-        // The task does not panic on any input, and only `stop` and `drop` cancel it.
+        // Ignore the join error: the task does not panic on any input, and only `stop` and `drop` cancel it.
         let _ = (&mut self.task).await;
     }
 
@@ -257,11 +257,11 @@ impl Reflector {
                 // The object was deleted and recreated. The consumer must see that it is a different object.
                 self.changes.send(self.tombstone(&key, before)).await?;
             }
-            let same = before.is_some_and(|before| {
+            let unchanged = before.is_some_and(|before| {
                 before.uid == now.uid && before.resource_version == now.resource_version
             });
             self.known.insert(key, now);
-            if !same {
+            if !unchanged {
                 self.changes.send(Change::Upsert(object)).await?;
             }
         }

@@ -30,8 +30,8 @@ use crate::v1::resources_client::ResourcesClient;
 
 /// Delay between the connection attempts to successive addresses, so that a failover usually opens only one connection.
 const SEARCH_STAGGER: Duration = Duration::from_millis(500);
-/// Backoff between connection attempts to one address. The maximum bounds the TLS handshakes of thousands of clients that
-/// wait for a quorum.
+/// Initial backoff between connection attempts to one address. `MAX_BACKOFF` is high enough to limit the TLS handshake
+/// rate when thousands of clients wait for a quorum.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Poll interval for a server that lacks the `Members` service.

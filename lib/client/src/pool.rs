@@ -21,7 +21,7 @@ const MIN_SUSPICION_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) struct Connection {
     pub address: String,
     pub channel: Channel,
-    /// Whether the server's last report on this connection was that it has no quorum.
+    /// True if the server's last report on this connection was that it has no quorum.
     pub lacks_quorum: AtomicBool,
     /// Set when the server lacks quorum and another server has it: pending calls will not succeed.
     pub abandoned: watch::Sender<bool>,
@@ -44,20 +44,20 @@ pub(crate) struct Pool {
     /// The connection whose server currently reports quorum. Calls start there.
     pub confirmed: watch::Sender<Option<Arc<Connection>>>,
     state: Mutex<State>,
-    names: OnceLock<Box<Name>>,
+    names: OnceLock<Box<InternedAddress>>,
 }
 
 struct State {
     /// The address at which calls start while no connection is confirmed.
     preferred: String,
     connections: BTreeMap<String, Arc<Connection>>,
-    suspected: Option<Instant>,
+    last_suspected_at: Option<Instant>,
 }
 
 /// Append-only list that owns the addresses that [`Pool::preferred`] has returned by reference.
-struct Name {
+struct InternedAddress {
     address: String,
-    next: OnceLock<Box<Name>>,
+    next: OnceLock<Box<InternedAddress>>,
 }
 
 /// Returns the address that follows `address` in `all`, which must not be empty.
@@ -86,7 +86,7 @@ impl Pool {
             state: Mutex::new(State {
                 preferred,
                 connections: BTreeMap::new(),
-                suspected: None,
+                last_suspected_at: None,
             }),
             names: OnceLock::new(),
         };
@@ -118,7 +118,7 @@ impl Pool {
         loop {
             let name = slot.get_or_init(|| {
                 let (address, next) = (address.clone(), OnceLock::new());
-                Box::new(Name { address, next })
+                Box::new(InternedAddress { address, next })
             });
             if name.address == address {
                 return &name.address;
@@ -172,8 +172,10 @@ impl Pool {
         }
     }
 
-    /// Returns the connection for the attempt after one that `failed`. `tried` is the confirmed connection that the call has
-    /// already used: the call then rotates through all addresses, without moving other calls.
+    /// Returns the connection to use after an attempt on `failed`.
+    ///
+    /// `tried` records the confirmed connection once this call has used it. From then on, the call rotates through all
+    /// addresses without changing the server that other calls use.
     pub fn next(
         &self,
         scope: Scope,
@@ -224,7 +226,8 @@ impl Pool {
         self.confirmed.send_replace(Some(connection.clone()));
     }
 
-    /// Makes calls start at the address after this connection's, unless they have already moved.
+    /// Makes new calls start at the address that follows this connection's address, unless they already start
+    /// elsewhere.
     pub fn leave(&self, connection: &Connection) {
         let next = successor(&self.addresses(Scope::Cluster), &connection.address);
         let mut state = self.state();
@@ -238,10 +241,12 @@ impl Pool {
         if let Some(confirmed) = self.current(Scope::Cluster) {
             let mut state = self.state();
             let is_recent = |at: Instant| at.elapsed() < MIN_SUSPICION_INTERVAL;
-            if !Arc::ptr_eq(&confirmed, connection) || state.suspected.is_some_and(is_recent) {
+            if !Arc::ptr_eq(&confirmed, connection)
+                || state.last_suspected_at.is_some_and(is_recent)
+            {
                 return;
             }
-            state.suspected = Some(Instant::now());
+            state.last_suspected_at = Some(Instant::now());
             // Behind a load balancer, only a new connection reaches another server.
             state.connections.remove(&connection.address);
             drop(state);

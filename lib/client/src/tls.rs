@@ -101,15 +101,18 @@ pub fn certificate_sha256(pem: &str) -> Result<[u8; 32], TlsError> {
     Ok(Sha256::digest(first).into())
 }
 
-fn certificates(what: &'static str, pem: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn certificates(
+    description: &'static str,
+    pem: &str,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<_, _>>()
         .map_err(|e| TlsError::Pem {
-            what,
+            what: description,
             cause: e.to_string(),
         })?;
     if certificates.is_empty() {
-        return Err(TlsError::Empty(what));
+        return Err(TlsError::Empty(description));
     }
     Ok(certificates)
 }

@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn malformed_token_error_names_the_invalid_part() {
         let hash = "ab".repeat(32);
-        for (text, want) in [
+        for (text, expected) in [
             ("tr1.abc".to_string(), TokenError::Shape),
             (format!("tr1.aGk.{hash}.x"), TokenError::Shape),
             (format!("tr2.aGk.{hash}"), TokenError::Version("tr2".into())),
@@ -110,7 +110,7 @@ mod tests {
             (format!("tr1..{hash}"), TokenError::Secret),
             ("tr1.aGk.abcd".to_string(), TokenError::Hash),
         ] {
-            assert_eq!(text.parse::<JoinToken>().unwrap_err(), want, "{text}");
+            assert_eq!(text.parse::<JoinToken>().unwrap_err(), expected, "{text}");
         }
     }
 }

@@ -75,12 +75,15 @@ pub(crate) async fn open(
     })
 }
 
-/// Completes when the client moves to a connection other than `own`. Only the client's current server is monitored, so
-/// a watch on any other could stall unnoticed.
-async fn moved(confirmed: &mut watch::Receiver<Option<Arc<Connection>>>, own: &Arc<Connection>) {
+/// Completes when the client fails over from `watch_connection` to another connection. Only the client's current server
+/// is monitored, so a watch on any other server could stall unnoticed.
+async fn moved(
+    confirmed: &mut watch::Receiver<Option<Arc<Connection>>>,
+    watch_connection: &Arc<Connection>,
+) {
     while confirmed.changed().await.is_ok() {
         let current = confirmed.borrow_and_update().clone();
-        if current.is_some_and(|current| !Arc::ptr_eq(&current, own)) {
+        if current.is_some_and(|current| !Arc::ptr_eq(&current, watch_connection)) {
             return;
         }
     }

@@ -71,13 +71,13 @@ impl std::str::FromStr for Duration {
         let mut nanos: u128 = 0;
         while !rest.is_empty() {
             let digits = |text: &str| text.bytes().take_while(u8::is_ascii_digit).count();
-            let whole_length = digits(rest);
-            let (whole, after) = rest.split_at(whole_length);
+            let integer_length = digits(rest);
+            let (integer, after) = rest.split_at(integer_length);
             let (fraction, after) = match after.strip_prefix('.') {
                 Some(after) => after.split_at(digits(after)),
                 None => ("", after),
             };
-            if whole.is_empty() && fraction.is_empty() {
+            if integer.is_empty() && fraction.is_empty() {
                 return Err(malformed());
             }
             let unit_length = after
@@ -103,12 +103,12 @@ impl std::str::FromStr for Duration {
             /// Maximum digits in each part of a number. A longer integer part is rejected as too long, and further
             /// fractional digits are ignored.
             const MAX_DIGITS: usize = 18;
-            let whole = whole.trim_start_matches('0');
-            if whole.len() > MAX_DIGITS {
+            let integer = integer.trim_start_matches('0');
+            if integer.len() > MAX_DIGITS {
                 return Err(too_long());
             }
             let number = |digits: &str| digits.parse::<u128>().unwrap_or(0);
-            nanos += number(whole) * scale;
+            nanos += number(integer) * scale;
             let fraction = &fraction[..fraction.len().min(MAX_DIGITS)];
             nanos += number(fraction) * scale / 10u128.pow(fraction.len() as u32);
             if nanos > i64::MAX as u128 {

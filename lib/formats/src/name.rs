@@ -274,10 +274,10 @@ pub fn percent(text: &str) -> Vec<String> {
 pub fn sysctl(text: &str) -> Vec<String> {
     const MAX_BYTES: usize = 253;
     let is_segment = |segment: &str| {
-        let within = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-        let inside = |byte: u8| within(byte) || byte == b'-' || byte == b'_';
+        let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+        let is_allowed = |byte: u8| is_alphanumeric(byte) || byte == b'-' || byte == b'_';
         let ends = [segment.bytes().next(), segment.bytes().last()];
-        ends.iter().all(|end| end.is_some_and(within)) && segment.bytes().all(inside)
+        ends.iter().all(|end| end.is_some_and(is_alphanumeric)) && segment.bytes().all(is_allowed)
     };
     if text.len() <= MAX_BYTES && text.split(['.', '/']).all(is_segment) {
         return Vec::new();

@@ -86,18 +86,18 @@ fn decimal_nanos(digits: &[u8], exponent: i64) -> Option<i128> {
         return Some(0);
     }
     let shift = exponent + 9;
-    let (kept, padding, inexact) = if shift >= 0 {
+    let (retained, padding, inexact) = if shift >= 0 {
         (significant.as_slice(), shift, false)
     } else {
         let drop = usize::try_from(-shift)
             .unwrap_or(usize::MAX)
             .min(significant.len());
-        let (kept, dropped) = significant.split_at(significant.len() - drop);
+        let (retained, dropped) = significant.split_at(significant.len() - drop);
         // If all digits are shifted out, the nonzero remainder still rounds up.
-        (kept, 0, dropped.iter().any(|d| *d != b'0'))
+        (retained, 0, dropped.iter().any(|d| *d != b'0'))
     };
     let mut value: i128 = 0;
-    for digit in kept {
+    for digit in retained {
         value = value
             .checked_mul(10)?
             .checked_add(i128::from(digit - b'0'))?;
@@ -131,18 +131,18 @@ impl Quantity {
             b'+' => (false, &text[1..]),
             _ => (false, text),
         };
-        let whole_length = rest.bytes().take_while(u8::is_ascii_digit).count();
-        let (whole, mut rest) = rest.split_at(whole_length);
+        let integer_length = rest.bytes().take_while(u8::is_ascii_digit).count();
+        let (integer, mut rest) = rest.split_at(integer_length);
         let mut fraction = "";
         if let Some(after) = rest.strip_prefix('.') {
             let length = after.bytes().take_while(u8::is_ascii_digit).count();
             (fraction, rest) = after.split_at(length);
         }
-        if !well_formed_suffix(rest) || (whole.is_empty() && fraction.is_empty()) {
+        if !well_formed_suffix(rest) || (integer.is_empty() && fraction.is_empty()) {
             return Err(QuantityError::Format);
         }
         let scale = scale(rest).ok_or(QuantityError::Suffix)?;
-        let mut digits = whole.trim_start_matches('0').as_bytes().to_vec();
+        let mut digits = integer.trim_start_matches('0').as_bytes().to_vec();
         digits.extend_from_slice(fraction.as_bytes());
         if digits.len() > MAX_DIGITS {
             return Err(QuantityError::Numeric);
@@ -231,7 +231,7 @@ impl Quantity {
     /// Returns the sum, in the format of the first operand unless that operand is zero.
     #[allow(
         clippy::should_implement_trait,
-        reason = "it saturates, which an operator would hide"
+        reason = "the method saturates on overflow, which an operator would hide"
     )]
     pub fn add(self, other: Quantity) -> Quantity {
         Quantity {
@@ -243,7 +243,7 @@ impl Quantity {
     /// Returns the difference, in the format of the first operand unless that operand is zero.
     #[allow(
         clippy::should_implement_trait,
-        reason = "it saturates, which an operator would hide"
+        reason = "the method saturates on overflow, which an operator would hide"
     )]
     pub fn sub(self, other: Quantity) -> Quantity {
         Quantity {
@@ -273,8 +273,8 @@ fn well_formed_suffix(suffix: &str) -> bool {
 fn binary_nanos(digits: &[u8], fraction: usize, bits: u32) -> Option<i128> {
     let mut value: i128 = 0;
     // Handle the integer and fractional parts separately, because only the integer part can exceed the cap.
-    let (whole, fraction_digits) = digits.split_at(digits.len().saturating_sub(fraction));
-    for digit in whole {
+    let (integer, fraction_digits) = digits.split_at(digits.len().saturating_sub(fraction));
+    for digit in integer {
         value = value
             .checked_mul(10)?
             .checked_add(i128::from(digit - b'0'))?;
@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn canonical_form_matches_kubernetes() {
-        for (text, want) in [
+        for (text, expected) in [
             ("0", "0"),
             ("0n", "0"),
             ("-0", "0"),
@@ -446,7 +446,7 @@ mod tests {
             ("1e100", "9223372036854775807"),
             ("1000Ei", "9223372036854775807"),
         ] {
-            assert_eq!(canonical(text), want, "{text}");
+            assert_eq!(canonical(text), expected, "{text}");
         }
     }
 
@@ -483,9 +483,9 @@ mod tests {
             "2.5E",
         ] {
             let first = Quantity::parse(text).unwrap();
-            let again = Quantity::parse(&first.to_string()).unwrap();
-            assert_eq!(first, again, "{text}");
-            assert_eq!(first.to_string(), again.to_string(), "{text}");
+            let reparsed = Quantity::parse(&first.to_string()).unwrap();
+            assert_eq!(first, reparsed, "{text}");
+            assert_eq!(first.to_string(), reparsed.to_string(), "{text}");
         }
     }
 

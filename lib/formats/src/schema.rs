@@ -99,7 +99,7 @@ fn digits(text: &str) -> Vec<u32> {
 /// Returns true for an email address, with or without a display name.
 fn email(text: &str) -> bool {
     let address = match text.trim().strip_suffix('>') {
-        Some(named) => match named.rsplit_once('<') {
+        Some(with_display_name) => match with_display_name.rsplit_once('<') {
             Some((_, address)) => address,
             None => return false,
         },
@@ -124,10 +124,10 @@ fn hostname(text: &str) -> bool {
             && !part.starts_with('-')
             && !part.ends_with('-')
     };
-    let whole = text.len() <= 255 && text.split('.').all(part);
+    let is_valid = text.len() <= 255 && text.split('.').all(part);
     // The top-level domain of a name with several labels must be alphabetic.
     let last = text.rsplit_once('.').map(|(_, last)| last);
-    whole && last.is_none_or(|last| last.len() > 1 && last.chars().all(char::is_alphabetic))
+    is_valid && last.is_none_or(|last| last.len() > 1 && last.chars().all(char::is_alphabetic))
 }
 
 fn cidr(text: &str) -> bool {
@@ -151,8 +151,8 @@ fn mac(text: &str) -> bool {
     };
     let parts: Vec<&str> = text.split(separator).collect();
     let bytes = parts.len() * size / 2;
-    let whole = |part: &&str| part.len() == size && hexadecimal(part);
-    matches!(bytes, 6 | 8 | 20) && parts.iter().all(whole)
+    let is_valid = |part: &&str| part.len() == size && hexadecimal(part);
+    matches!(bytes, 6 | 8 | 20) && parts.iter().all(is_valid)
 }
 
 /// Returns true for a UUID: groups of 8, 4, 4, 4 and 12 hex digits, with or without dashes.
@@ -181,8 +181,8 @@ fn uuid(text: &str, version: Option<char>) -> bool {
 }
 
 fn normalize_isbn(text: &str) -> String {
-    let kept = |ch: &char| !ch.is_whitespace() && *ch != '-';
-    text.chars().filter(kept).collect()
+    let is_significant = |ch: &char| !ch.is_whitespace() && *ch != '-';
+    text.chars().filter(is_significant).collect()
 }
 
 fn isbn10(text: &str) -> bool {
@@ -215,7 +215,7 @@ fn credit_card(text: &str) -> bool {
     let found = digits(text);
     let number: String = found.iter().map(u32::to_string).collect();
     let starts = |all: &[&str]| all.iter().any(|start| number.starts_with(start));
-    let issued = match number.len() {
+    let has_known_issuer = match number.len() {
         13 => starts(&["4"]),
         14 => starts(&["300", "301", "302", "303", "304", "305", "36", "38"]),
         15 => starts(&["34", "37", "2131", "1800"]),
@@ -228,7 +228,7 @@ fn credit_card(text: &str) -> bool {
         (_, digit) => 2 * digit,
     };
     let sum: u32 = found.iter().rev().enumerate().map(doubled).sum();
-    issued && sum.is_multiple_of(10)
+    has_known_issuer && sum.is_multiple_of(10)
 }
 
 /// Returns true for a US social security number such as `123-45-6789`, separated by dashes or spaces.

@@ -79,9 +79,9 @@ impl CertificateAuthority {
     pub fn rotate(&self, common_name: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate()?;
         let parameters = root(common_name);
-        let own = parameters.self_signed(&key)?.pem();
+        let self_signed = parameters.self_signed(&key)?.pem();
         let cross_signed = parameters.signed_by(&key, &self.issuer)?.pem();
-        let all = [&own, &cross_signed, &self.certificate_pem].map(|pem| pem.trim_end());
+        let all = [&self_signed, &cross_signed, &self.certificate_pem].map(|pem| pem.trim_end());
         let next = Self::from_pem(&(all.join("\n") + "\n"), &key.serialize_pem())?;
         Ok(next.with_lifetime(self.lifetime))
     }

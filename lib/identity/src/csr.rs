@@ -155,7 +155,7 @@ impl CertificateAuthority {
             };
             parameters.extended_key_usages.push(extended);
         }
-        let lifetime = lifetime.map_or(self.lifetime, |wanted| wanted.min(self.lifetime));
+        let lifetime = lifetime.map_or(self.lifetime, |requested| requested.min(self.lifetime));
         set_validity(&mut parameters, lifetime);
         let certificate = parameters.signed_by(&request.key, &self.issuer)?;
         let signed = with_subject(certificate.der(), &request.subject, self.issuer.key())?;

@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn only_unmodified_ciphertext_decrypts() {
-        let (own, other) = (key(7), key(7));
+        let (encryption_key, other) = (key(7), key(7));
         // Test many lengths, with pseudorandom contents from an arbitrary seed.
         let mut random = 0x9E37_79B9_7F4A_7C15_u64;
         for length in (0..70).chain([1000, 4096, 100_003]) {
@@ -147,11 +147,14 @@ mod tests {
                     random.to_le_bytes()[3]
                 })
                 .collect();
-            let ciphertext = own.encrypt(b"/a", &value).unwrap();
+            let ciphertext = encryption_key.encrypt(b"/a", &value).unwrap();
             assert_eq!(encryption_key_number(&ciphertext), Some(7));
-            assert_eq!(own.decrypt(b"/a", &ciphertext), Some(value.clone()));
             assert_eq!(
-                own.decrypt(b"/b", &ciphertext),
+                encryption_key.decrypt(b"/a", &ciphertext),
+                Some(value.clone())
+            );
+            assert_eq!(
+                encryption_key.decrypt(b"/b", &ciphertext),
                 None,
                 "decrypted under another storage key"
             );
@@ -163,9 +166,13 @@ mod tests {
             let at = usize::try_from(random).unwrap_or(usize::MAX) % ciphertext.len();
             let mut changed = ciphertext.clone();
             changed[at] ^= 1;
-            assert_eq!(own.decrypt(b"/a", &changed), None, "byte {at} changed");
             assert_eq!(
-                own.decrypt(b"/a", &ciphertext[..at]),
+                encryption_key.decrypt(b"/a", &changed),
+                None,
+                "byte {at} changed"
+            );
+            assert_eq!(
+                encryption_key.decrypt(b"/a", &ciphertext[..at]),
                 None,
                 "truncated to {at} bytes"
             );
@@ -176,7 +183,7 @@ mod tests {
                     "the {length} plaintext bytes appear in the ciphertext"
                 );
             }
-            assert_ne!(own.encrypt(b"/a", &value).unwrap(), ciphertext);
+            assert_ne!(encryption_key.encrypt(b"/a", &value).unwrap(), ciphertext);
         }
     }
 

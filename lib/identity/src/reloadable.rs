@@ -20,7 +20,7 @@ pub struct ReloadableCertificate {
 
 impl fmt::Debug for ReloadableCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Live({:?})", self.validity())
+        write!(f, "ReloadableCertificate({:?})", self.validity())
     }
 }
 
@@ -40,8 +40,8 @@ impl ReloadableCertificate {
 
     /// Replaces the certificate, starting with the next handshake.
     pub fn replace(&self, credential: &Credential) -> Result<(), AuthorityError> {
-        let read = read(credential)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = read;
+        let loaded = read(credential)?;
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = loaded;
         Ok(())
     }
 

@@ -50,8 +50,8 @@ impl Verifiers {
 impl TrustStore {
     /// Creates a trust store from a PEM CA bundle.
     pub fn of(ca_bundle_pem: &str) -> Result<Arc<TrustStore>, AuthorityError> {
-        let now = RwLock::new(Verifiers::of(ca_bundle_pem)?);
-        Ok(Arc::new(TrustStore { current: now }))
+        let verifiers = RwLock::new(Verifiers::of(ca_bundle_pem)?);
+        Ok(Arc::new(TrustStore { current: verifiers }))
     }
 
     /// Replaces the CA bundle, starting with the next handshake.
@@ -67,8 +67,8 @@ impl TrustStore {
     }
 
     fn current(&self) -> Verifiers {
-        let now = self.current.read();
-        now.unwrap_or_else(PoisonError::into_inner).clone()
+        let verifiers = self.current.read();
+        verifiers.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     #[deprecated(since = "0.2.0", note = "renamed to `ca_bundle_pem`")]
@@ -181,11 +181,11 @@ mod tests {
         let trusts = |trust: &TrustStore, of: &CertificateAuthority| {
             let chain = certificates(&of.issue(&server).unwrap().certificate_pem).unwrap();
             let name = ServerName::try_from("s1").unwrap();
-            let (own, others, now) = (&chain[0], &chain[1..], UnixTime::now());
+            let (own, others, verifiers) = (&chain[0], &chain[1..], UnixTime::now());
             let server = trust
-                .verify_server_cert(own, others, &name, &[], now)
+                .verify_server_cert(own, others, &name, &[], verifiers)
                 .is_ok();
-            let client = trust.verify_client_cert(own, others, now).is_ok();
+            let client = trust.verify_client_cert(own, others, verifiers).is_ok();
             assert_eq!(server, client);
             server
         };

@@ -27,9 +27,9 @@ pub(crate) enum Material {
         modulus: Vec<u8>,
         exponent: Vec<u8>,
     },
-    /// An uncompressed point.
+    /// A P-256 public key as an uncompressed point.
     P256(Vec<u8>),
-    /// An uncompressed point.
+    /// A P-384 public key as an uncompressed point.
     P384(Vec<u8>),
     Ed25519(Vec<u8>),
     Secret(Vec<u8>),

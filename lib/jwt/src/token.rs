@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use crate::{Algorithm, Dialect, Key};
 
-/// A malformed token. A segment is named `header`, `payload` or `signature`.
+/// An error from parsing a token. `Base64` and `Json` contain the name of the malformed segment: `header`, `payload` or
+/// `signature`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     #[error("token does not have three segments")]
@@ -145,7 +146,7 @@ impl Token {
         let id_matches = match (self.key_id(), key.id()) {
             (None, _) => true,
             (Some(_), None) => self.dialect == Dialect::Envoy,
-            (Some(wanted), Some(id)) => wanted == id,
+            (Some(token_key_id), Some(id)) => token_key_id == id,
         };
         let algorithm = self.algorithm.map(Algorithm::name);
         id_matches && (key.algorithm.is_none() || key.algorithm.as_deref() == algorithm)

@@ -104,8 +104,8 @@ pub fn is_available(api_service: &Value) -> bool {
     conditions.any(|it| it["type"] == AVAILABLE && it["status"] == "True")
 }
 
-/// Checks the Service of an APIService and its EndpointSlices. Returns the failed condition if they cannot carry a
-/// request.
+/// Checks the Service of an APIService and its EndpointSlices. Returns a false `Available` condition if no request can
+/// reach the extension API server through them.
 pub fn check_service(
     api_service: &Value,
     service: Option<&Value>,
@@ -160,8 +160,8 @@ pub fn local(kinds: &Kinds) -> Vec<Value> {
                     .iter()
                     .position(|it| it.0 == group)
                     .unwrap_or(index);
-                let below = BUILT_IN_PRIORITY_STEP * first;
-                let priority = BUILT_IN_PRIORITY.saturating_sub(below).max(CRD_PRIORITY);
+                let offset = BUILT_IN_PRIORITY_STEP * first;
+                let priority = BUILT_IN_PRIORITY.saturating_sub(offset).max(CRD_PRIORITY);
                 (
                     "onstart",
                     priority,

@@ -12,8 +12,8 @@ pub const LABEL: &str = "istio.io/dataplane-mode";
 pub const AMBIENT: &str = "ambient";
 /// The label value that opts a pod out.
 pub const NONE: &str = "none";
-/// Marks a pod that was enrolled through its namespace label at creation. The node may receive the pod before the
-/// namespace's label, and this marker makes it query the namespace.
+/// Marks a pod that was enrolled through its namespace label at creation. A node may observe the pod before it observes
+/// that label, so this marker makes the node fetch the namespace.
 pub const ENROLLED_AT_CREATION: &str = "mesh.trireme.io/created-ambient";
 /// Pod condition set by the node. True while the pod's traffic is redirected through the node proxy.
 pub const CONDITION: &str = "mesh.trireme.io/Ambient";

@@ -30,7 +30,8 @@ use walk::{Comparison, collect_atomic_paths, compare, compare_fields, field_set,
 /// Maximum length of a field manager name, as in Kubernetes.
 pub const MAX_MANAGER_NAME_BYTES: usize = 128;
 
-/// Maximum number of conflicts listed in an error. Each one repeats its full path and its manager.
+/// Maximum number of conflicts listed in an error. This bounds the response size, because each conflict repeats its
+/// full path and its manager.
 const MAX_LISTED_CONFLICTS: usize = 1000;
 
 /// The manager that is assigned the existing fields of an object that has no `managedFields` when it is first applied.
@@ -86,7 +87,7 @@ fn typed_patch_error(kind: &Kind, applied: &Value, error: &str) -> Status {
 
 /// Merges an applied configuration into the live object, or creates the object if there is none.
 ///
-/// Returns an identical copy of the live object if nothing changes. Conflicts result in a 409 that names each field and
+/// Returns an identical copy of the live object if nothing changes. Conflicts result in a 409 that lists each field and
 /// its owner.
 pub fn apply(
     kind: &Kind,
@@ -226,7 +227,7 @@ pub fn track(
     subresource: &str,
     now: jiff::Timestamp,
 ) {
-    let sent = Managers::read(new);
+    let submitted = Managers::read(new);
     // Clients clear `managedFields` by sending `[{}]`.
     let list = new["metadata"]["managedFields"]
         .as_array()
@@ -234,8 +235,8 @@ pub fn track(
     let reset = matches!(list, Some([Value::Object(only)]) if only.is_empty());
     let before = match old {
         _ if reset => Managers::default(),
-        Some(old) if sent.0.is_empty() => Managers::read(old),
-        _ => sent,
+        Some(old) if submitted.0.is_empty() => Managers::read(old),
+        _ => submitted,
     };
     let empty_object = kind.rules().empty_object();
     let (empty, has_status) = (Map::new(), kind.subresource("status").is_some());
@@ -264,17 +265,17 @@ pub fn track(
     let mut managers = before;
     managers.take_from_others(&updater, &changed);
     managers.take_from_others(&updater, &comparison.removed);
-    if let Some(mine) = managers.0.get_mut(&updater) {
-        mine.set.difference(&comparison.removed);
+    if let Some(updater_fields) = managers.0.get_mut(&updater) {
+        updater_fields.set.difference(&comparison.removed);
     }
     if !changed.is_empty() {
-        let mine = managers.0.entry(updater).or_insert_with(|| Ownership {
+        let updater_fields = managers.0.entry(updater).or_insert_with(|| Ownership {
             set: FieldSet::default(),
             api_version: kind.api_version(),
             time: String::new(),
         });
-        mine.set.absorb(changed);
-        mine.time = meta::timestamp(now);
+        updater_fields.set.absorb(changed);
+        updater_fields.time = meta::timestamp(now);
     }
     managers.0.retain(|_, ownership| !ownership.set.is_empty());
     managers.write(new);
@@ -299,10 +300,10 @@ fn writable_fields(kind: &Kind, subresource: &str, object: &Value) -> Value {
         .collect();
     if let Some(Value::Object(metadata)) = fields.get_mut("metadata") {
         if matches!(subresource, "status" | "approval") {
-            let marks = kind.rules().status_can_update_metadata();
+            let can_update_metadata = kind.rules().status_can_update_metadata();
             metadata.retain(|name, _| {
                 SERVER_METADATA.contains(&name.as_str())
-                    || marks && STATUS_WRITABLE_METADATA.contains(&name.as_str())
+                    || can_update_metadata && STATUS_WRITABLE_METADATA.contains(&name.as_str())
             });
         }
         metadata.remove("managedFields");

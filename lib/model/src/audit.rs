@@ -157,7 +157,7 @@ impl Policy {
     }
 }
 
-fn has(list: &[String], text: &str) -> bool {
+fn contains(list: &[String], text: &str) -> bool {
     list.iter().any(|one| one == text)
 }
 
@@ -169,9 +169,9 @@ impl Rule {
             verb,
             subject,
         } = request;
-        let attributes_match = (self.users.is_empty() || has(&self.users, user))
-            && (self.groups.is_empty() || groups.iter().any(|group| has(&self.groups, group)))
-            && (self.verbs.is_empty() || has(&self.verbs, verb));
+        let attributes_match = (self.users.is_empty() || contains(&self.users, user))
+            && (self.groups.is_empty() || groups.iter().any(|group| contains(&self.groups, group)))
+            && (self.verbs.is_empty() || contains(&self.verbs, verb));
         if !attributes_match {
             return false;
         }
@@ -181,7 +181,7 @@ impl Rule {
         if self.paths.is_empty() {
             return true;
         }
-        matches!(subject, Subject::Path(path) if self.paths.iter().any(|own| path_matches(own, path)))
+        matches!(subject, Subject::Path(path) if self.paths.iter().any(|pattern| path_matches(pattern, path)))
     }
 
     fn matches_resource(&self, subject: &Subject<'_>) -> bool {
@@ -195,35 +195,35 @@ impl Rule {
         else {
             return false;
         };
-        if !self.namespaces.is_empty() && !has(&self.namespaces, namespace) {
+        if !self.namespaces.is_empty() && !contains(&self.namespaces, namespace) {
             return false;
         }
         self.resources.is_empty()
-            || self.resources.iter().any(|own| {
-                let named = own.names.is_empty() || has(&own.names, name);
-                own.group == *group
-                    && (own.resources.is_empty()
-                        || named
-                            && own
+            || self.resources.iter().any(|pattern| {
+                let name_matches = pattern.names.is_empty() || contains(&pattern.names, name);
+                pattern.group == *group
+                    && (pattern.resources.is_empty()
+                        || name_matches
+                            && pattern
                                 .resources
                                 .iter()
-                                .any(|own| resource_matches(own, resource, subresource)))
+                                .any(|pattern| resource_matches(pattern, resource, subresource)))
             })
     }
 }
 
 /// Returns true if a non-resource URL pattern matches the path. A trailing `*` matches any suffix.
-fn path_matches(own: &str, path: &str) -> bool {
-    own == path
-        || own
+fn path_matches(pattern: &str, path: &str) -> bool {
+    pattern == path
+        || pattern
             .strip_suffix('*')
             .is_some_and(|start| path.starts_with(start))
 }
 
 /// Returns true if a resource pattern matches: `pods`, `pods/log`, `pods/*`, `*/status` or `*`.
-fn resource_matches(own: &str, resource: &str, subresource: &str) -> bool {
-    match own.split_once('/') {
-        None => own == "*" || own == resource && subresource.is_empty(),
+fn resource_matches(pattern: &str, resource: &str, subresource: &str) -> bool {
+    match pattern.split_once('/') {
+        None => pattern == "*" || pattern == resource && subresource.is_empty(),
         // As in Kubernetes, `pods/*` also matches `pods` itself.
         Some((first, "*")) if first == resource => true,
         Some((first, part)) => {
@@ -316,8 +316,8 @@ mod tests {
             );
             assert!(!is_logged(&rule, of("apps", resource, subresource)));
         }
-        let named = "resources: [{group: '', resources: [pods], resourceNames: [b]}]";
-        assert!(!is_logged(named, of("", "pods", "")));
+        let name_matches = "resources: [{group: '', resources: [pods], resourceNames: [b]}]";
+        assert!(!is_logged(name_matches, of("", "pods", "")));
         for (path, expected) in [
             ("/healthz/etcd", true),
             ("/healthz", true),
@@ -334,7 +334,7 @@ mod tests {
         let head = "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitStages: [RequestReceived]\nomitManagedFields: true\n";
         let rules = "rules:\n- {level: Request, verbs: [get], omitStages: [Panic], omitManagedFields: false}\n- level: Request\n";
         let policy = Policy::parse(&format!("{head}{rules}")).unwrap();
-        let terms = |verb| {
+        let config_for_verb = |verb| {
             let request = Request {
                 user: "jane",
                 groups: &[],
@@ -343,9 +343,9 @@ mod tests {
             };
             policy.config_for(&request).unwrap()
         };
-        let (own, all) = (terms("get"), terms("create"));
-        assert!(!own.logs_stage(Stage::RequestReceived) && !own.logs_stage(Stage::Panic));
-        assert!(!own.omit_managed_fields && all.omit_managed_fields);
+        let (pattern, all) = (config_for_verb("get"), config_for_verb("create"));
+        assert!(!pattern.logs_stage(Stage::RequestReceived) && !pattern.logs_stage(Stage::Panic));
+        assert!(!pattern.omit_managed_fields && all.omit_managed_fields);
         assert!(all.logs_stage(Stage::Panic) && all.logs_stage(Stage::ResponseComplete));
     }
 

@@ -27,18 +27,18 @@ pub struct Configuration {
     pub anonymous: Anonymous,
 }
 
-/// Where anonymous requests are allowed.
+/// The request paths on which anonymous requests are allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Anonymous {
-    Everywhere,
-    /// Only on these paths.
+    AllPaths,
+    /// Anonymous requests are allowed only on these paths.
     Paths(Vec<String>),
 }
 
 impl Anonymous {
     pub fn allows(&self, path: &str) -> bool {
         match self {
-            Anonymous::Everywhere => true,
+            Anonymous::AllPaths => true,
             Anonymous::Paths(paths) => paths.iter().any(|allowed| allowed == path),
         }
     }
@@ -49,7 +49,7 @@ impl Default for Configuration {
     fn default() -> Self {
         Configuration {
             issuers: Vec::new(),
-            anonymous: Anonymous::Everywhere,
+            anonymous: Anonymous::AllPaths,
         }
     }
 }

@@ -106,9 +106,12 @@ fn hmac_sha256(key: &[u8], message: &[u8]) -> [u8; 32] {
         inner[index] ^= byte;
         outer[index] ^= byte;
     }
-    let within = Sha256::new().chain_update(inner).chain_update(message);
-    let whole = Sha256::new().chain_update(outer);
-    whole.chain_update(within.finalize()).finalize().into()
+    let inner_hash = Sha256::new().chain_update(inner).chain_update(message);
+    let outer_hash = Sha256::new().chain_update(outer);
+    outer_hash
+        .chain_update(inner_hash.finalize())
+        .finalize()
+        .into()
 }
 
 /// Compares two strings in a time that depends only on their lengths.
@@ -144,14 +147,14 @@ mod tests {
             parse("abcdef.0123456789abcdef"),
             Some(("abcdef", "0123456789abcdef"))
         );
-        for wrong in [
+        for invalid in [
             "",
             "abcdef",
             "ABCDEF.0123456789abcdef",
             "abcdef.0123456789abcdef\n",
             "a.b.c",
         ] {
-            assert_eq!(parse(wrong), None, "{wrong:?}");
+            assert_eq!(parse(invalid), None, "{invalid:?}");
         }
     }
 

@@ -138,13 +138,14 @@ pub fn rejection_reason(
 }
 
 fn check_client_usages(usages: &[String]) -> Option<String> {
-    const NEEDED: &str = "client auth";
-    let allowed = [NEEDED, "digital signature", "key encipherment"];
+    const REQUIRED_USAGE: &str = "client auth";
+    let allowed = [REQUIRED_USAGE, "digital signature", "key encipherment"];
     if let Some(other) = usages.iter().find(|it| !allowed.contains(&it.as_str())) {
         return Some(format!("invalid usage for client certificate: {other}"));
     }
-    let needed = usages.iter().any(|it| it == NEEDED);
-    (!needed).then(|| format!("missing required usage for client certificate: {NEEDED}"))
+    let has_required = usages.iter().any(|it| it == REQUIRED_USAGE);
+    (!has_required)
+        .then(|| format!("missing required usage for client certificate: {REQUIRED_USAGE}"))
 }
 
 fn check_kubelet_request(
@@ -170,15 +171,15 @@ fn check_kubelet_request(
     } else {
         let mut expected = [usage, "digital signature", "key encipherment"];
         expected.sort_unstable();
-        let mut given: Vec<&str> = usages.iter().map(String::as_str).collect();
-        given.sort_unstable();
-        given.dedup();
+        let mut actual: Vec<&str> = usages.iter().map(String::as_str).collect();
+        actual.sort_unstable();
+        actual.dedup();
         // `key encipherment` is optional because it only applies to RSA keys.
         let without_encipherment: Vec<&str> = expected
             .into_iter()
             .filter(|it| *it != "key encipherment")
             .collect();
-        if given == expected || given == without_encipherment {
+        if actual == expected || actual == without_encipherment {
             return None;
         }
         return Some(format!("usages did not match [{}]", expected.join(" ")));
@@ -275,8 +276,8 @@ mod tests {
                 "{signer} {requested:?}"
             );
         }
-        let wrong = rejection_reason(KUBELET_CLIENT_SIGNER, &node, &server);
+        let rejection = rejection_reason(KUBELET_CLIENT_SIGNER, &node, &server);
         let expected = "usages did not match [client auth digital signature key encipherment]";
-        assert_eq!(wrong.as_deref(), Some(expected));
+        assert_eq!(rejection.as_deref(), Some(expected));
     }
 }

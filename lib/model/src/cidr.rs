@@ -14,7 +14,7 @@ pub const IPV6_ANNOTATION: &str = "trireme.dev/ipv6";
 /// Name of the default ServiceCIDR, which holds the CIDRs from the server flags.
 pub const DEFAULT_SERVICE_CIDR: &str = "kubernetes";
 
-/// The IPAddress label that names its manager. [`ALLOCATOR`] is the value for Service cluster IPs.
+/// The IPAddress label that identifies the address's manager. Its value is [`ALLOCATOR`] for Service cluster IPs.
 pub const MANAGED_BY_LABEL: &str = "ipaddress.kubernetes.io/managed-by";
 pub const ALLOCATOR: &str = "ipallocator.k8s.io";
 
@@ -82,7 +82,8 @@ impl IpRange {
         self.offset_of(other.at(0)).is_some() || other.offset_of(self.at(0)).is_some()
     }
 
-    /// Returns all subnets with this prefix length, in order, or none if the CIDR is smaller than that.
+    /// Returns all subnets with the given prefix length, in order. Returns none if the CIDR is smaller than one such
+    /// subnet.
     pub fn subnets(self, prefix: u8) -> impl Iterator<Item = IpRange> {
         let is_part = (self.prefix..=self.bits()).contains(&prefix);
         let part = IpRange { prefix, ..self };

@@ -1,7 +1,8 @@
-//! Limits on the shape of an object, checked before the work whose cost depends on it.
+//! Structural limits on an object, checked before any processing whose cost depends on the object's structure.
 //!
-//! The size of a request does not bound that work: pruning, validation and field tracking build a path for each value,
-//! defaulting and validation multiply each list item, and a few bytes of a regular expression compile to a megabyte.
+//! The request size alone does not bound that cost: pruning, validation and field tracking build a path for each value,
+//! defaulting and validation add data for each list item, and a regular expression of a few bytes can compile to a
+//! megabyte.
 
 use serde_json::Value;
 use trireme_cel as cel;
@@ -14,8 +15,8 @@ use crate::status::{FieldError, Status};
 /// Maximum nesting depth of a request body or a patched object, which is `serde_json`'s limit.
 pub const MAX_DEPTH: usize = trireme_yaml::MAX_DEPTH;
 
-/// Maximum nesting depth of a stored object, including its `managedFields`. The rest of [`MAX_DEPTH`] is reserved for
-/// the lists, tables, watch events and admission reviews that wrap it.
+/// Maximum nesting depth of a stored object, including its `managedFields`. The remaining levels up to [`MAX_DEPTH`]
+/// are reserved for the lists, tables, watch events and admission reviews that wrap the object.
 pub const MAX_STORED_DEPTH: usize = 120;
 
 /// Maximum number of list items that are objects. Each gets defaults, a `managedFields` entry and possibly several
@@ -29,7 +30,7 @@ pub const MAX_PATH_BYTES: usize = 128 * 1024 * 1024;
 /// patterns, or 80 of the largest.
 pub const MAX_REGEX_COST: u64 = 4_000_000;
 
-/// Checks a decoded request body or a patched object.
+/// Checks a decoded request body or a patched object against the limits on depth, list items and path length.
 pub fn check(value: &Value) -> Result<(), Status> {
     Totals::default().add(value, 0, 0)
 }
@@ -69,8 +70,8 @@ impl Totals {
     }
 }
 
-/// Checks that an object can be read back once it is stored. An object that an earlier release stored with more than
-/// [`MAX_STORED_DEPTH`] levels may keep them.
+/// Checks that an object is shallow enough to be decoded again after it is stored. An object that an earlier release
+/// stored with more than [`MAX_STORED_DEPTH`] levels can be updated if its depth does not increase.
 pub fn check_stored_depth(new: &Value, old: Option<&Value>) -> Result<(), Status> {
     let levels = depth(new);
     if levels <= MAX_STORED_DEPTH || old.is_some_and(|old| levels <= depth(old)) {
@@ -96,7 +97,7 @@ pub(crate) fn depth(value: &Value) -> usize {
     }
 }
 
-/// Returns the length of a value as JSON.
+/// Returns the length in bytes of a value's JSON encoding.
 pub(crate) fn encoded_bytes(value: &Value) -> usize {
     struct Count(usize);
     impl std::io::Write for Count {
@@ -114,8 +115,8 @@ pub(crate) fn encoded_bytes(value: &Value) -> usize {
     count.0
 }
 
-/// Returns whether validating an object of this kind compiles or evaluates expressions, so that a small one can be
-/// expensive.
+/// Returns true if validating an object of this kind compiles or evaluates expressions, which can make even a small
+/// object expensive to validate.
 pub fn has_expressions(kind: &Kind) -> bool {
     match kind.schema() {
         Schema::Structural(schema) => schema.has_rules(),
@@ -134,7 +135,7 @@ fn contains_patterns(kind: &Kind) -> bool {
 }
 
 /// Checks [`MAX_REGEX_COST`] before validation compiles anything. An object that an earlier release stored above the
-/// limit may stay there.
+/// limit can be updated if its cost does not increase.
 pub(crate) fn check_regex_cost(
     kind: &Kind,
     new: &Value,

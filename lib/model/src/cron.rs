@@ -27,7 +27,8 @@ pub struct Fields {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// True if day of month or day of week is `*`. Both must then match; otherwise either one is enough.
+    /// True if the day of month or the day of week is `*`. If true, a date must match both day fields; otherwise it
+    /// must match either one.
     has_wildcard_day: bool,
 }
 
@@ -76,13 +77,13 @@ impl Schedule {
                 .trim()
                 .parse()
                 .map_err(|_| ScheduleError::InvalidDuration(period.to_owned()))?;
-            let whole = SignedDuration::from_secs(period.as_secs().max(1));
-            return Ok(Schedule::Every(whole));
+            let truncated = SignedDuration::from_secs(period.as_secs().max(1));
+            return Ok(Schedule::Every(truncated));
         }
         if text.starts_with('@') {
-            let known = DESCRIPTORS.iter().find(|(name, _)| *name == text);
+            let descriptor = DESCRIPTORS.iter().find(|(name, _)| *name == text);
             let (_, fields) =
-                known.ok_or_else(|| ScheduleError::UnknownDescriptor(text.to_owned()))?;
+                descriptor.ok_or_else(|| ScheduleError::UnknownDescriptor(text.to_owned()))?;
             return Schedule::parse(fields);
         }
         let fields: Vec<&str> = text.split_whitespace().collect();
@@ -106,8 +107,8 @@ impl Schedule {
     pub fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         match self {
             Schedule::Every(period) => {
-                let whole = Timestamp::from_second(after.as_second()).ok()?;
-                whole.checked_add(*period).ok()
+                let truncated = Timestamp::from_second(after.as_second()).ok()?;
+                truncated.checked_add(*period).ok()
             }
             Schedule::Fields(fields) => fields.next(after, zone),
         }
@@ -120,17 +121,17 @@ impl Fields {
         let mut at = minute.to_zoned(zone.clone());
         let last_year = at.year() + MAX_YEARS_AHEAD;
         while at.year() < last_year {
-            if !has(self.months, at.month()) {
+            if !contains(self.months, at.month()) {
                 at = midnight(&at, at.date().first_of_month().checked_add(1.month()).ok()?)?;
             } else if !self.matches_day(at.datetime()) {
                 at = midnight(&at, at.date().tomorrow().ok()?)?;
-            } else if !has(self.hours, at.hour()) {
+            } else if !contains(self.hours, at.hour()) {
                 // Advance to the next full hour of local time. Zone offsets and their changes are not always whole
                 // hours.
                 at = at
                     .checked_add((60 - i64::from(at.minute())).minutes())
                     .ok()?;
-            } else if !has(self.minutes, at.minute()) {
+            } else if !contains(self.minutes, at.minute()) {
                 at = at.checked_add(1.minute()).ok()?;
             } else {
                 return Some(at.timestamp());
@@ -140,8 +141,8 @@ impl Fields {
     }
 
     fn matches_day(&self, at: DateTime) -> bool {
-        let day = has(self.days, at.day());
-        let weekday = has(self.weekdays, at.date().weekday().to_sunday_zero_offset());
+        let day = contains(self.days, at.day());
+        let weekday = contains(self.weekdays, at.date().weekday().to_sunday_zero_offset());
         if self.has_wildcard_day {
             day && weekday
         } else {
@@ -154,7 +155,7 @@ fn midnight(at: &Zoned, date: jiff::civil::Date) -> Option<Zoned> {
     date.to_zoned(at.time_zone().clone()).ok()
 }
 
-fn has(set: u64, value: i8) -> bool {
+fn contains(set: u64, value: i8) -> bool {
     set >> value & 1 == 1
 }
 
@@ -172,9 +173,9 @@ fn field(text: &str, bounds: &Bounds) -> Result<(u64, bool), ScheduleError> {
 
 fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
     let parts: Vec<&str> = text.split('/').collect();
-    let ends: Vec<&str> = parts[0].split('-').collect();
+    let endpoints: Vec<&str> = parts[0].split('-').collect();
     let mut is_wildcard = false;
-    let (first, mut last) = match ends.as_slice() {
+    let (first, mut last) = match endpoints.as_slice() {
         ["*" | "?", ..] => {
             is_wildcard = true;
             (bounds.min, bounds.max)
@@ -186,7 +187,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
     let step = match parts.as_slice() {
         [_] => 1,
         [_, step] => {
-            if ends.len() == 1 {
+            if endpoints.len() == 1 {
                 last = bounds.max;
             }
             number(step)?

@@ -5,9 +5,9 @@ use serde_json::{Map, Value, json};
 use crate::kinds::{Kind, Kinds, Subresource, group_version};
 use crate::openapi::Document;
 
-fn response_kind((group, version, kind): (&str, &str, &str), own: &Kind) -> Value {
+fn response_kind((group, version, kind): (&str, &str, &str), resource_kind: &Kind) -> Value {
     // The aggregated format leaves group and version empty if they are those of the resource itself.
-    let (group, version) = if group == own.group() && version == own.version() {
+    let (group, version) = if group == resource_kind.group() && version == resource_kind.version() {
         ("", "")
     } else {
         (group, version)
@@ -107,10 +107,10 @@ pub fn aggregated_apis(kinds: &Kinds) -> Value {
     aggregated(kinds, |group| !group.is_empty())
 }
 
-/// Returns the serialized aggregated discovery response for `/apis`. Every kubectl invocation starts with it, so it is
-/// cached in the kind table.
+/// Returns the serialized aggregated discovery response for `/apis`. It is cached in the kind table, because every
+/// kubectl invocation requests it.
 pub fn aggregated_document(kinds: &Kinds) -> Document {
-    let make = || Document::of(&aggregated_apis(kinds).to_string());
+    let make = || Document::new(&aggregated_apis(kinds).to_string());
     kinds.documents.discovery.get_or_init(make).clone()
 }
 

@@ -87,8 +87,8 @@ pub fn exclusive_devices(claim: &Value) -> BTreeSet<[&str; 3]> {
 
 /// Returns an error message if two different claims are both allocated the same device exclusively.
 pub fn allocation_conflict(claim: &Value, other: &Value) -> Option<String> {
-    let (own, others) = (exclusive_devices(claim), exclusive_devices(other));
-    let device = own.intersection(&others).next()?.join("/");
+    let (devices, others) = (exclusive_devices(claim), exclusive_devices(other));
+    let device = devices.intersection(&others).next()?.join("/");
     let is_another = meta::uid(claim) != meta::uid(other);
     is_another.then(|| format!("device {device} is allocated to another claim"))
 }

@@ -41,9 +41,9 @@ pub fn objects() -> Vec<Value> {
     for (name, shares, lendable, queues) in LEVELS {
         let response = match queues {
             None => json!({"type": "Reject"}),
-            Some((queues, hand)) => json!({
+            Some((queues, hand_size)) => json!({
                 "type": "Queue",
-                "queuing": {"queues": queues, "handSize": hand, "queueLengthLimit": QUEUE_LENGTH},
+                "queuing": {"queues": queues, "handSize": hand_size, "queueLengthLimit": QUEUE_LENGTH},
             }),
         };
         let limited = json!({
@@ -81,7 +81,7 @@ fn object(kind: &Kind, name: &str, spec: Value) -> Value {
 fn schemas() -> Vec<Value> {
     let group = |name: &str| json!({"kind": "Group", "group": {"name": name}});
     let user = |name: &str| json!({"kind": "User", "user": {"name": name}});
-    let everybody = || {
+    let all_users = || {
         json!([
             group("system:unauthenticated"),
             group("system:authenticated")
@@ -99,7 +99,7 @@ fn schemas() -> Vec<Value> {
         })
     };
     let probes = json!({
-        "subjects": everybody(),
+        "subjects": all_users(),
         "nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/healthz", "/readyz", "/livez"]}],
     });
     let elections = json!({
@@ -168,14 +168,14 @@ fn schemas() -> Vec<Value> {
             "global-default",
             9900,
             "ByUser",
-            everything(everybody()),
+            everything(all_users()),
         ),
         (
             CATCH_ALL,
             CATCH_ALL,
             10_000,
             "ByUser",
-            everything(everybody()),
+            everything(all_users()),
         ),
     ]
     .into_iter()

@@ -18,11 +18,12 @@ const SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
 const FORCE_SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/force-ssl-redirect";
 const SUPPORTED: [&str; 4] = [REWRITE_TARGET, USE_REGEX, SSL_REDIRECT, FORCE_SSL_REDIRECT];
 
-/// Size limit for a compiled path regex. It is half of the proxies' limit, so that a proxy never rejects a regex and
-/// with it the routes of all Ingresses.
+/// Size limit for a compiled path regex. It is half of the proxies' limit, because a proxy that rejects one regex
+/// rejects the routes of all Ingresses.
 const MAX_REGEX_BYTES: usize = 128 * 1024;
 
-/// Returns why the built-in gateway does not serve an Ingress with these access-control annotations.
+/// Returns the message that explains why the built-in gateway does not serve an Ingress with these access-control
+/// annotations.
 pub fn access_control_message(annotations: &[&str]) -> String {
     format!(
         "the built-in gateway does not serve this Ingress, and responds 403 on its paths: it does not implement the \
@@ -86,11 +87,12 @@ impl<'a> Annotations<'a> {
         let is_expression = !is_exact && (self.use_regex || self.rewrite_target.contains('$'));
         let (expression, groups) = match is_expression {
             true => {
-                // Compile the path alone too, so that it cannot close the group that wraps it.
+                // Compile the path on its own first, to reject a path whose unbalanced `)` would close the enclosing
+                // group.
                 compile_regex(path)?;
-                let whole = format!("(?i:{path}).*");
-                let groups = compile_regex(&whole)?.captures_len() - 1;
-                (Some(whole), groups)
+                let full_match = format!("(?i:{path}).*");
+                let groups = compile_regex(&full_match)?.captures_len() - 1;
+                (Some(full_match), groups)
             }
             false => (None, 0),
         };
@@ -162,8 +164,8 @@ mod tests {
         let location = parse_annotations(&[("rewrite-target", target)]).location(path, false);
         let location = location.expect("a valid regex");
         if let Some(expression) = &location.expression {
-            let whole = Regex::new(&format!("^(?:{expression})$")).expect("a valid regex");
-            whole.is_match(request).then_some(())?;
+            let full_match = Regex::new(&format!("^(?:{expression})$")).expect("a valid regex");
+            full_match.is_match(request).then_some(())?;
         }
         let Some(rewrite) = location.rewrite else {
             return Some(request.to_owned());
@@ -186,16 +188,16 @@ mod tests {
             ("/v2/$1", "/v1/(\\d+)", "/v1/42/more", Some("/v2/42")),
             ("/a$3", "/(x)", "/x", Some("/a")),
         ] {
-            let got = rewritten(target, path, request);
-            assert_eq!(got.as_deref(), expected, "{target} {path} {request}");
+            let actual = rewritten(target, path, request);
+            assert_eq!(actual.as_deref(), expected, "{target} {path} {request}");
         }
     }
 
     #[test]
     fn path_must_be_a_valid_regex_on_its_own() {
         let annotations = parse_annotations(&[("use-regex", "true")]);
-        for wrong in ["/a(", "/a)|(/b", "/(?x)a #", "/a{9999}{9999}"] {
-            assert!(annotations.location(wrong, false).is_err(), "{wrong}");
+        for invalid in ["/a(", "/a)|(/b", "/(?x)a #", "/a{9999}{9999}"] {
+            assert!(annotations.location(invalid, false).is_err(), "{invalid}");
         }
         assert_eq!(annotations.location("/a(", true), Ok(Location::default()));
     }

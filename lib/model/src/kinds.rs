@@ -369,14 +369,16 @@ impl Kind {
         (!name.is_empty() && !name.contains('/')).then_some((namespace, name))
     }
 
-    /// Returns the resource as status messages and RBAC name it: `deployments.apps`, or `pods` for the core group.
+    /// Returns the group-qualified resource, as used in status messages and RBAC: `deployments.apps`, or `pods` for the
+    /// core group.
     pub fn group_resource(&self) -> String {
-        in_group(self.plural(), self.group())
+        qualified_name(self.plural(), self.group())
     }
 
-    /// Returns the kind as `is invalid` messages name it: `Deployment.apps`, or `Pod` for the core group.
+    /// Returns the group-qualified kind, as used in `is invalid` messages: `Deployment.apps`, or `Pod` for the core
+    /// group.
     pub fn group_kind(&self) -> String {
-        in_group(self.kind(), self.group())
+        qualified_name(self.kind(), self.group())
     }
 
     pub fn list_kind(&self) -> Cow<'_, str> {
@@ -556,7 +558,7 @@ impl Kind {
     }
 }
 
-fn in_group(name: &str, group: &str) -> String {
+fn qualified_name(name: &str, group: &str) -> String {
     if group.is_empty() {
         name.to_owned()
     } else {

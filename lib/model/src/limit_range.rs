@@ -49,14 +49,14 @@ pub fn apply_defaults(pod: &mut Value, range: &Range) {
         let containers = pod["spec"][list].as_array_mut();
         for container in containers.into_iter().flatten() {
             let name = text(container, "name").to_owned();
-            for (side, noun_of_side, amounts) in [
+            for (field, field_noun, amounts) in [
                 ("requests", "request", &item.default_request),
                 ("limits", "limit", &item.default),
             ] {
-                let given = set_missing(container, side, amounts.as_ref());
-                if !given.is_empty() {
-                    let given = given.join(", ");
-                    message.push(format!("{given} {noun_of_side} for {noun} {name}"));
+                let defaulted = set_missing(container, field, amounts.as_ref());
+                if !defaulted.is_empty() {
+                    let defaulted = defaulted.join(", ");
+                    message.push(format!("{defaulted} {field_noun} for {noun} {name}"));
                 }
             }
         }
@@ -70,18 +70,18 @@ pub fn apply_defaults(pod: &mut Value, range: &Range) {
 /// Adds the requests or limits that a container lacks, and returns their resource names.
 fn set_missing<'a>(
     container: &mut Value,
-    side: &str,
+    field: &str,
     amounts: Option<&'a BTreeMap<String, Raw>>,
 ) -> Vec<&'a str> {
-    let mut given = Vec::new();
+    let mut defaulted = Vec::new();
     for (resource, amount) in amounts.into_iter().flatten() {
-        let own = &container["resources"][side];
-        if own.get(resource).is_none() {
-            container["resources"][side][resource.as_str()] = json!(amount.0);
-            given.push(resource.as_str());
+        let actual = &container["resources"][field];
+        if actual.get(resource).is_none() {
+            container["resources"][field][resource.as_str()] = json!(amount.0);
+            defaulted.push(resource.as_str());
         }
     }
-    given
+    defaulted
 }
 
 fn check_pod(item: &LimitRangeItem, pod: &Pod) -> Vec<String> {
@@ -94,11 +94,11 @@ fn check_pod(item: &LimitRangeItem, pod: &Pod) -> Vec<String> {
                 spec.containers.iter().chain(first)
             });
             let check_one = |container: &Container| {
-                let own = container.resources.clone().unwrap_or_default();
+                let actual = container.resources.clone().unwrap_or_default();
                 check(
                     item,
-                    &read(own.requests.as_ref()),
-                    &read(own.limits.as_ref()),
+                    &read(actual.requests.as_ref()),
+                    &read(actual.limits.as_ref()),
                 )
             };
             containers.flat_map(check_one).collect()
@@ -140,13 +140,13 @@ fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<Str
     }
     for (name, max) in read(item.max.as_ref()) {
         let message = format!("maximum {name} usage per {} is {max}", item.type_);
-        let above = |amounts: &Amounts| amounts.get(&name).copied().filter(|it| *it > max);
+        let exceeding = |amounts: &Amounts| amounts.get(&name).copied().filter(|it| *it > max);
         errors.extend(if !limits.contains_key(&name) {
             Some(format!("{message}.  No limit is specified"))
-        } else if let Some(limit) = above(limits) {
+        } else if let Some(limit) = exceeding(limits) {
             Some(format!("{message}, but limit is {limit}"))
         } else {
-            above(requests).map(|request| format!("{message}, but request is {request}"))
+            exceeding(requests).map(|request| format!("{message}, but request is {request}"))
         });
     }
     for (name, ratio) in read(item.max_limit_request_ratio.as_ref()) {
@@ -154,8 +154,8 @@ fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<Str
             "{name} max limit to request ratio per {} is {ratio}",
             item.type_
         );
-        let some = |amounts: &Amounts| amounts.get(&name).copied().filter(|it| !it.is_zero());
-        errors.extend(match (some(requests), some(limits)) {
+        let non_zero = |amounts: &Amounts| amounts.get(&name).copied().filter(|it| !it.is_zero());
+        errors.extend(match (non_zero(requests), non_zero(limits)) {
             (None, _) => Some(format!(
                 "{message}, but no request is specified or request is 0"
             )),
@@ -163,7 +163,7 @@ fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<Str
                 "{message}, but no limit is specified or limit is 0"
             )),
             (Some(request), Some(limit)) => excess_ratio(ratio, request, limit)
-                .map(|own| format!("{message}, but provided ratio is {own:.6}")),
+                .map(|actual| format!("{message}, but provided ratio is {actual:.6}")),
         });
     }
     errors
@@ -195,8 +195,8 @@ fn excess_ratio(ratio: Quantity, request: Quantity, limit: Quantity) -> Option<f
         clippy::cast_precision_loss,
         reason = "the message prints only six decimal places"
     )]
-    let own = limit.nanos() as f64 / request.nanos() as f64;
-    (limit.nanos().saturating_mul(1000) > allowed).then_some(own)
+    let actual = limit.nanos() as f64 / request.nanos() as f64;
+    (limit.nanos().saturating_mul(1000) > allowed).then_some(actual)
 }
 
 #[cfg(test)]

@@ -133,9 +133,9 @@ impl IpAddressPool {
 
     /// Returns the sort key for allocation: pools with a `serviceAllocation` come first, ordered by priority.
     pub fn rank(&self) -> (bool, bool, i64) {
-        let pinned = self.spec.service_allocation.as_ref();
-        let priority = pinned.map_or(0, |it| it.priority);
-        (pinned.is_none(), priority <= 0, priority)
+        let allocation = self.spec.service_allocation.as_ref();
+        let priority = allocation.map_or(0, |it| it.priority);
+        (allocation.is_none(), priority <= 0, priority)
     }
 
     /// Returns true if a Service with this namespace and these labels may use the pool.
@@ -145,15 +145,17 @@ impl IpAddressPool {
         namespace_labels: Option<&BTreeMap<String, String>>,
         labels: Option<&BTreeMap<String, String>>,
     ) -> bool {
-        let Some(only) = &self.spec.service_allocation else {
+        let Some(allocation) = &self.spec.service_allocation else {
             return true;
         };
-        let anywhere = only.namespaces.is_empty() && only.namespace_selectors.is_empty();
-        let here = anywhere
-            || only.namespaces.iter().any(|it| it == namespace)
-            || any_selector_matches(&only.namespace_selectors, namespace_labels);
-        here && (only.service_selectors.is_empty()
-            || any_selector_matches(&only.service_selectors, labels))
+        let all_namespaces =
+            allocation.namespaces.is_empty() && allocation.namespace_selectors.is_empty();
+        let namespace_matches = all_namespaces
+            || allocation.namespaces.iter().any(|it| it == namespace)
+            || any_selector_matches(&allocation.namespace_selectors, namespace_labels);
+        namespace_matches
+            && (allocation.service_selectors.is_empty()
+                || any_selector_matches(&allocation.service_selectors, labels))
     }
 }
 
@@ -297,7 +299,7 @@ pub fn allocated_ips(service: &Value) -> Vec<&str> {
     }
     let ingress = status["loadBalancer"]["ingress"].as_array();
     let addresses = ingress.into_iter().flatten();
-    addresses.filter_map(|point| point["ip"].as_str()).collect()
+    addresses.filter_map(|entry| entry["ip"].as_str()).collect()
 }
 
 fn is_allocated(condition: &Value) -> bool {
@@ -316,7 +318,7 @@ pub fn allocated_ips_typed(service: &Service) -> Vec<IpAddr> {
     let ingress = status.load_balancer.iter();
     let ingress = ingress.flat_map(|balancer| balancer.ingress.iter().flatten());
     ingress
-        .filter_map(|point| point.ip.as_ref()?.parse().ok())
+        .filter_map(|entry| entry.ip.as_ref()?.parse().ok())
         .collect()
 }
 
@@ -376,13 +378,13 @@ mod tests {
                 "198.51.100.7"
             ]
         );
-        let careful = pool(json!({"addresses": ranges, "avoidBuggyIPs": true}));
+        let avoiding_buggy_ips = pool(json!({"addresses": ranges, "avoidBuggyIPs": true}));
         assert_eq!(
-            addresses(&careful),
+            addresses(&avoiding_buggy_ips),
             ["192.0.2.254", "192.0.3.1", "198.51.100.7"]
         );
         assert!(all.contains("192.0.2.255".parse().unwrap()));
-        assert!(!careful.contains("192.0.2.255".parse().unwrap()));
+        assert!(!avoiding_buggy_ips.contains("192.0.2.255".parse().unwrap()));
     }
 
     #[test]
@@ -429,8 +431,8 @@ mod tests {
     fn service_requests_addresses_or_a_pool() {
         let service = |value: Value| -> Service { serde_json::from_value(value).unwrap() };
         let addresses = |value: Value| {
-            let wanted = requested_addresses(&service(value));
-            wanted.map(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())
+            let requested = requested_addresses(&service(value));
+            requested.map(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())
         };
         let by = |name: &str, text: &str| json!({"metadata": {"annotations": {name: text}}});
         for name in ADDRESSES {

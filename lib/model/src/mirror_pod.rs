@@ -20,11 +20,11 @@ pub fn is_mirror(pod: &Value) -> bool {
     meta::annotation(pod, MIRROR).is_some()
 }
 
-/// Returns the resource name of the first type of API object that the pod references. Static pods must not reference
-/// API objects, because a node may run them before the API server is available.
+/// Returns the resource (such as `secrets`) of the first API object that the pod references, if any. Static pods must
+/// not reference API objects, because a node may run them before the API server is available.
 pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
     let spec = &pod["spec"];
-    let named = |value: &Value| value.as_str().is_some_and(|name| !name.is_empty());
+    let is_set = |value: &Value| value.as_str().is_some_and(|name| !name.is_empty());
     let volumes = items(&spec["volumes"]);
     let sources = volumes
         .iter()
@@ -36,7 +36,7 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
     };
     let lists = ["initContainers", "containers", "ephemeralContainers"];
     let containers: Vec<&Value> = lists.iter().flat_map(|list| items(&spec[*list])).collect();
-    let reads = |variable: &str, all: &str| {
+    let env_references = |variable: &str, all: &str| {
         containers.iter().any(|container| {
             let mut variables = items(&container["env"]).iter();
             let mut sources = items(&container["envFrom"]).iter();
@@ -47,19 +47,19 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
     let rules = [
         (
             "serviceaccounts",
-            named(&spec["serviceAccountName"])
-                || named(&spec["serviceAccount"])
+            is_set(&spec["serviceAccountName"])
+                || is_set(&spec["serviceAccount"])
                 || mounts(&["serviceAccountToken"]),
         ),
         (
             "secrets",
             !items(&spec["imagePullSecrets"]).is_empty()
                 || mounts(&["secret"])
-                || reads("secretKeyRef", "secretRef"),
+                || env_references("secretKeyRef", "secretRef"),
         ),
         (
             "configmaps",
-            mounts(&["configMap"]) || reads("configMapKeyRef", "configMapRef"),
+            mounts(&["configMap"]) || env_references("configMapKeyRef", "configMapRef"),
         ),
         (
             "persistentvolumeclaims",
@@ -76,7 +76,7 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
 }
 
 /// Validates a mirror pod on creation.
-pub(crate) fn check_new(pod: &Value, errors: &mut Vec<FieldError>) {
+pub(crate) fn check_create(pod: &Value, errors: &mut Vec<FieldError>) {
     if is_mirror(pod) && pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
         let detail = "must set spec.nodeName if mirror pod annotation is set";
         errors.push(FieldError::required("spec.nodeName", detail));
@@ -137,8 +137,8 @@ mod tests {
             check(&mut errors);
             errors.len()
         };
-        assert_eq!(error_count(&|it| check_new(&plain, it)), 0);
-        assert_eq!(error_count(&|it| check_new(&mirror, it)), 1);
+        assert_eq!(error_count(&|it| check_create(&plain, it)), 0);
+        assert_eq!(error_count(&|it| check_create(&mirror, it)), 1);
         assert_eq!(error_count(&|it| check_update(&mirror, &mirror, it)), 0);
         assert_eq!(error_count(&|it| check_update(&mirror, &plain, it)), 1);
         assert_eq!(error_count(&|it| check_update(&plain, &mirror, it)), 1);

@@ -1,7 +1,7 @@
 //! OpenAPI documents: v3 per group version, and v2 as a single document in JSON and protobuf.
 //!
 //! kubectl uses them for validation, `explain` and patch computation. They are built on first request and cached as
-//! bytes per kind registry, so a server that is never queried for them spends no memory on them.
+//! bytes per kind table, so a server that is never queried for them spends no memory on them.
 
 mod custom;
 mod definitions;
@@ -30,19 +30,19 @@ pub struct Document {
     pub hash: String,
 }
 
-/// Cached documents of one kind registry.
+/// The cached documents of one kind table.
 #[derive(Default)]
 pub(crate) struct Documents {
     /// The hash of each group's v3 document, by path under `/openapi/v3/`, such as `apis/apps/v1`.
     v3: OnceLock<Vec<(String, String)>>,
     v2: OnceLock<Document>,
     v2_protobuf: OnceLock<Arc<[u8]>>,
-    /// See [`crate::discovery::aggregated_document`].
+    /// The serialized aggregated discovery document. See [`crate::discovery::aggregated_document`].
     pub(crate) discovery: OnceLock<Document>,
 }
 
 impl Document {
-    pub(crate) fn of(text: &str) -> Document {
+    pub(crate) fn new(text: &str) -> Document {
         Document {
             hash: hash(&[text.as_bytes()]),
             bytes: text.as_bytes().into(),
@@ -58,7 +58,7 @@ fn path_of(group: &str, version: &str) -> String {
     }
 }
 
-/// Returns the v3 documents of the built-in groups, by path. They are the same for every registry.
+/// Returns the v3 documents of the built-in groups, by path. They are the same for every kind table.
 fn built_in() -> &'static [(String, Document)] {
     static DOCUMENTS: OnceLock<Vec<(String, Document)>> = OnceLock::new();
     DOCUMENTS.get_or_init(|| {
@@ -77,36 +77,36 @@ fn built_in() -> &'static [(String, Document)] {
 }
 
 /// Returns the definitions that every custom resource needs, including those that they reference.
-fn common() -> &'static Map<String, Value> {
+fn common_definitions() -> &'static Map<String, Value> {
     static COMMON: OnceLock<Map<String, Value>> = OnceLock::new();
     COMMON.get_or_init(|| {
         let all = definitions::definitions();
         let meta = ["DeleteOptions", "ListMeta", "ObjectMeta", "Patch", "Status"];
         let mut pending: Vec<String> = meta.map(|name| format!("{META}{name}")).into();
         pending.push("io.k8s.api.autoscaling.v1.Scale".to_owned());
-        let mut kept = Map::new();
+        let mut definitions = Map::new();
         while let Some(name) = pending.pop() {
-            if let Some(definition) = all.get(&name).filter(|_| !kept.contains_key(&name)) {
+            if let Some(definition) = all.get(&name).filter(|_| !definitions.contains_key(&name)) {
                 // Called only to collect the referenced names.
                 definitions::to_v3(&name, definition, &mut pending);
-                kept.insert(name, definition.clone());
+                definitions.insert(name, definition.clone());
             }
         }
-        kept
+        definitions
     })
 }
 
 /// Computes FNV-1a twice with different seeds. Identifies content; not a cryptographic hash.
 fn hash(parts: &[&[u8]]) -> String {
-    let one = |start: u64| {
+    let fnv = |start: u64| {
         parts.iter().copied().flatten().fold(start, |hash, byte| {
             (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
         })
     };
     format!(
         "{:016X}{:016X}",
-        one(0xcbf2_9ce4_8422_2325),
-        one(0x9ae1_6a3b_2f90_404f)
+        fnv(0xcbf2_9ce4_8422_2325),
+        fnv(0x9ae1_6a3b_2f90_404f)
     )
 }
 
@@ -120,8 +120,8 @@ fn digest(kinds: &Kinds, group: &str, version: &str) -> String {
         let parts: Vec<&str> = parts
             .chain(kind.rules().fields().into_iter().flatten())
             .collect();
-        let written = kind.crd_schema().unwrap_or_default();
-        text.push_str(&format!("\n{names} {} {written}", parts.join(" ")));
+        let schema = kind.crd_schema().unwrap_or_default();
+        text.push_str(&format!("\n{names} {} {schema}", parts.join(" ")));
     }
     hash(&[text.as_bytes()])
 }
@@ -135,7 +135,7 @@ fn hashes(kinds: &Kinds) -> &[(String, String)] {
                 true => digest(kinds, group, version),
                 false => built_in()
                     .iter()
-                    .find(|(own, _)| *own == path)
+                    .find(|(entry, _)| *entry == path)
                     .map(|(_, document)| document.hash.clone())
                     .unwrap_or_default(),
             };
@@ -156,14 +156,15 @@ pub fn v3_index(kinds: &Kinds) -> Value {
 }
 
 /// Returns the JSON document of one group. `path` is an index key such as `apis/apps/v1`. Documents of groups with
-/// custom resources are rebuilt on every request, because clients cache them and there may be a thousand.
+/// custom resources are rebuilt on every request instead of cached, because there may be a thousand such groups and
+/// clients cache the documents themselves.
 pub fn v3(kinds: &Kinds, path: &str) -> Option<Document> {
     let groups = kinds.groups();
     let (group, version) = groups
         .into_iter()
         .find(|(group, version)| path_of(group, version) == path)?;
     if !kinds.of_group(group, version).any(Kind::is_from_crd) {
-        let found = built_in().iter().find(|(own, _)| own == path);
+        let found = built_in().iter().find(|(entry, _)| entry == path);
         return found.map(|(_, document)| document.clone());
     }
     let mixed = kinds
@@ -171,9 +172,9 @@ pub fn v3(kinds: &Kinds, path: &str) -> Option<Document> {
         .any(|kind| !kind.is_from_crd());
     let bytes = match mixed {
         true => build_v3(kinds, &definitions::definitions(), group, version),
-        false => build_v3(kinds, common(), group, version),
+        false => build_v3(kinds, common_definitions(), group, version),
     };
-    let (_, hash) = hashes(kinds).iter().find(|(own, _)| own == path)?;
+    let (_, hash) = hashes(kinds).iter().find(|(entry, _)| entry == path)?;
     Some(Document {
         hash: hash.clone(),
         bytes: bytes.into(),
@@ -215,7 +216,8 @@ fn add_entries(out: &mut Vec<u8>, map: &Value) {
     }
 }
 
-/// The v2 document as gnostic's `openapi.v2.Document`, for `application/com.github.proto-openapi.spec.v2@v1.0+protobuf`.
+/// Returns the v2 document as gnostic's `openapi.v2.Document`, for
+/// `application/com.github.proto-openapi.spec.v2@v1.0+protobuf`.
 pub fn v2_protobuf(kinds: &Kinds) -> Arc<[u8]> {
     let make = || gnostic::document(&info(), v2_chunks(kinds)).into();
     kinds.documents.v2_protobuf.get_or_init(make).clone()
@@ -228,17 +230,17 @@ fn info() -> Value {
 /// Yields the paths and definitions of the v2 document in chunks: one for the built-in kinds, then one per custom
 /// resource. Only one chunk is in memory at a time, because a `Value` is several times larger than its JSON.
 fn v2_chunks(kinds: &Kinds) -> impl Iterator<Item = Value> {
-    let own = std::iter::once_with(|| {
+    let entry = std::iter::once_with(|| {
         let mut definitions = definitions::definitions();
-        definitions::loosen(&mut definitions);
+        definitions::untype_legacy_fields(&mut definitions);
         let mut paths = Map::new();
         for kind in Kinds::built_in().all() {
             operations::add_paths(kind, SpecVersion::V2, &mut paths);
         }
         json!({"paths": paths, "definitions": definitions})
     });
-    let defined = kinds.all().iter().filter(|kind| kind.is_from_crd());
-    own.chain(defined.map(|kind| {
+    let custom_kinds = kinds.all().iter().filter(|kind| kind.is_from_crd());
+    entry.chain(custom_kinds.map(|kind| {
         let mut paths = Map::new();
         operations::add_paths(kind, SpecVersion::V2, &mut paths);
         json!({"paths": paths, "definitions": custom::definitions(kind, SpecVersion::V2)})
@@ -260,13 +262,13 @@ fn build_v3(
         pending.extend(operations::add_paths(kind, SpecVersion::V3, &mut paths));
         add_entries(&mut text, &Value::Object(paths));
         if kind.is_from_crd() {
-            let mut own = Map::new();
+            let mut entry = Map::new();
             for (name, definition) in custom::definitions(kind, SpecVersion::V3) {
                 let schema = definitions::to_v3(&name, &definition, &mut pending);
                 emitted.insert(name.clone());
-                own.insert(name, schema);
+                entry.insert(name, schema);
             }
-            add_entries(&mut schemas, &Value::Object(own));
+            add_entries(&mut schemas, &Value::Object(entry));
         }
     }
     let mut common = Map::new();
@@ -358,13 +360,13 @@ mod tests {
             Kinds::with(&[definition]).unwrap()
         };
         let kinds = table("integer");
-        let (index, own) = (v3_index(&kinds), "apis/example.com/v1");
-        let document = super::v3(&kinds, own).unwrap();
-        let url = format!("/openapi/v3/{own}?hash={}", document.hash);
-        assert_eq!(index["paths"][own]["serverRelativeURL"], url);
+        let (index, entry) = (v3_index(&kinds), "apis/example.com/v1");
+        let document = super::v3(&kinds, entry).unwrap();
+        let url = format!("/openapi/v3/{entry}?hash={}", document.hash);
+        assert_eq!(index["paths"][entry]["serverRelativeURL"], url);
         assert_ne!(
             document.hash,
-            super::v3(&table("string"), own).unwrap().hash
+            super::v3(&table("string"), entry).unwrap().hash
         );
         assert_eq!(
             index["paths"]["api/v1"],
@@ -397,7 +399,7 @@ mod tests {
             .iter()
             .map(Kind::openapi_name)
             .collect();
-        let (mut seen, mut bare) = (BTreeSet::new(), Vec::new());
+        let (mut seen, mut undescribed_fields) = (BTreeSet::new(), Vec::new());
         while let Some(name) = pending.pop() {
             if !seen.insert(name.clone()) {
                 continue;
@@ -411,18 +413,18 @@ mod tests {
             let fields = definition["properties"].as_object().into_iter().flatten();
             let undescribed =
                 fields.filter(|(_, it)| it["description"].as_str().is_none_or(str::is_empty));
-            bare.extend(undescribed.map(|(field, _)| format!("{name}.{field}")));
+            undescribed_fields.extend(undescribed.map(|(field, _)| format!("{name}.{field}")));
         }
-        assert_eq!(bare, [""; 0]);
+        assert_eq!(undescribed_fields, [""; 0]);
     }
 
     #[test]
     fn every_kind_is_described() {
         let document = v2();
         for kind in Kinds::built_in().all() {
-            let described = &document["definitions"][kind.openapi_name()]["description"];
+            let description = &document["definitions"][kind.openapi_name()]["description"];
             assert!(
-                described.as_str().is_some_and(|text| !text.is_empty()),
+                description.as_str().is_some_and(|text| !text.is_empty()),
                 "{kind:?}"
             );
         }

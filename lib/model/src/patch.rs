@@ -49,7 +49,7 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
         let converted = replace_as_add(operation, &patched);
         let operation = converted.as_ref().unwrap_or(operation);
         usage.add(operation, &patched)?;
-        // Without an undo log: the document is discarded on failure.
+        // `patch_unsafe` keeps no undo log. None is needed, because the document is discarded on failure.
         json_patch::patch_unsafe(&mut patched, std::slice::from_ref(operation))
             .map_err(|error| rejected(&error.to_string()))?;
     }
@@ -91,7 +91,8 @@ impl Usage {
                 }
             }
         };
-        // Operations can nest values into each other until cloning or dropping them overflows the stack.
+        // Limit the depth: repeated operations could otherwise nest values until cloning or dropping them overflows the
+        // stack.
         if inserted.is_some_and(|value| levels(path) + complexity::depth(value) > MAX_DEPTH) {
             return Err(complexity::too_deep(MAX_DEPTH));
         }
@@ -101,7 +102,7 @@ impl Usage {
         }
     }
 
-    /// Returns the value at `from`, whose size counts as copied.
+    /// Returns the value at `from` and counts its size against the copy limit.
     fn copy<'a>(&mut self, document: &'a Value, from: &str) -> Result<Option<&'a Value>, Status> {
         let value = document.pointer(from);
         self.copied_bytes += value.map_or(0, complexity::encoded_bytes);

@@ -27,7 +27,7 @@ pub type Amounts = BTreeMap<String, Quantity>;
 
 /// Compute resources, which quotas also accept without a `requests.` prefix. If a quota limits CPU or memory, every
 /// container must specify it.
-const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
+const COMPUTE_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 /// Resources with legacy object count quotas, named without the `count/` prefix.
 const LEGACY_COUNTED: [&str; 4] = [
     "configmaps",
@@ -50,22 +50,23 @@ pub enum Subject<'a> {
 }
 
 impl Subject<'_> {
-    /// Decodes an object and passes it to `then`.
+    /// Decodes an object and passes it to `callback`.
     pub fn read<T>(
         kind: &Kind,
         object: &Value,
-        then: impl FnOnce(Subject<'_>) -> T,
+        callback: impl FnOnce(Subject<'_>) -> T,
     ) -> serde_json::Result<T> {
         if kind == kinds::POD {
-            Pod::read(object.clone()).map(|pod| then(Subject::Pod(&pod)))
+            Pod::read(object.clone()).map(|pod| callback(Subject::Pod(&pod)))
         } else if kind == kinds::SERVICE {
-            Service::read(object.clone()).map(|service| then(Subject::Service(&service)))
+            Service::read(object.clone()).map(|service| callback(Subject::Service(&service)))
         } else if kind == kinds::PERSISTENT_VOLUME_CLAIM {
-            PersistentVolumeClaim::read(object.clone()).map(|claim| then(Subject::Claim(&claim)))
+            PersistentVolumeClaim::read(object.clone())
+                .map(|claim| callback(Subject::Claim(&claim)))
         } else if kind == kinds::RESOURCE_CLAIM {
-            ResourceClaim::read(object.clone()).map(|claim| then(Subject::Devices(&claim)))
+            ResourceClaim::read(object.clone()).map(|claim| callback(Subject::Devices(&claim)))
         } else {
-            Ok(then(Subject::Other))
+            Ok(callback(Subject::Other))
         }
     }
 }
@@ -87,7 +88,8 @@ impl<'a> Tally<'a> {
         }
     }
 
-    /// Starts tracking the resources that this kind consumes, at zero usage. Returns true if that added any.
+    /// Starts tracking the quota resources that this kind consumes, at zero usage. Returns true if any of them was not
+    /// tracked yet.
     pub fn track(&mut self, kind: &Kind) -> bool {
         let charged = self.names.iter().filter(|name| charges(kind, name));
         let before = self.used.len();
@@ -129,7 +131,7 @@ pub fn charges(kind: &Kind, name: &str) -> bool {
         let requested = name.strip_prefix("requests.");
         let plain = requested.or_else(|| name.strip_prefix("limits."));
         name == "pods"
-            || COMPUTE.contains(&plain.unwrap_or(name))
+            || COMPUTE_RESOURCES.contains(&plain.unwrap_or(name))
             || requested.unwrap_or(name).starts_with("hugepages-")
             || requested.is_some_and(|requested| requested.contains('/'))
     } else if kind == kinds::SERVICE {
@@ -191,13 +193,13 @@ pub fn usage_ends_at(pod: &Pod) -> Option<Timestamp> {
 fn add_pod_usage(pod: &Pod, used: &mut Amounts) {
     used.insert("pods".to_owned(), count_quantity(1));
     for (name, amount) in requests(pod) {
-        if COMPUTE.contains(&name.as_str()) || name.starts_with("hugepages-") {
+        if COMPUTE_RESOURCES.contains(&name.as_str()) || name.starts_with("hugepages-") {
             used.insert(name.clone(), amount);
         }
         used.insert(format!("requests.{name}"), amount);
     }
     for (name, amount) in limits(pod) {
-        if COMPUTE.contains(&name.as_str()) {
+        if COMPUTE_RESOURCES.contains(&name.as_str()) {
             used.insert(format!("limits.{name}"), amount);
         }
     }
@@ -209,8 +211,8 @@ fn add_service_usage(service: &Service, used: &mut Amounts) {
     let (load_balancers, node_ports) = match spec.type_.as_deref() {
         Some("NodePort") => (0, ports.len()),
         Some("LoadBalancer") if spec.allocate_load_balancer_node_ports == Some(false) => {
-            let given = ports.iter().filter(|port| port.node_port.unwrap_or(0) > 0);
-            (1, given.count())
+            let with_node_port = ports.iter().filter(|port| port.node_port.unwrap_or(0) > 0);
+            (1, with_node_port.count())
         }
         Some("LoadBalancer") => (1, ports.len()),
         _ => (0, 0),
@@ -241,7 +243,7 @@ fn add_claim_usage(claim: &PersistentVolumeClaim, used: &mut Amounts) {
 
 /// Adds the maximum number of devices per class that a ResourceClaim can be allocated.
 fn add_device_usage(claim: &ResourceClaim, used: &mut Amounts) {
-    let of = |class: &str, count: Option<i64>| {
+    let amounts_of = |class: &str, count: Option<i64>| {
         // A request for all devices has no count, so it is charged the maximum.
         let count = count
             .and_then(|it| usize::try_from(it).ok())
@@ -258,11 +260,13 @@ fn add_device_usage(claim: &ResourceClaim, used: &mut Amounts) {
         .flat_map(|it| it.requests.iter().flatten())
     {
         let exactly = request.exactly.as_ref();
-        let mut max = exactly.map_or_else(Amounts::new, |it| of(&it.device_class_name, it.count));
+        let mut max = exactly.map_or_else(Amounts::new, |it| {
+            amounts_of(&it.device_class_name, it.count)
+        });
         for alternative in request.first_available.iter().flatten() {
             max_assign(
                 &mut max,
-                &of(&alternative.device_class_name, alternative.count),
+                &amounts_of(&alternative.device_class_name, alternative.count),
             );
         }
         add(used, &max);
@@ -321,22 +325,22 @@ pub fn limits(pod: &Pod) -> Amounts {
 }
 
 fn pod_total(pod: &Pod, spec: &PodSpec, side: resize::Side) -> Amounts {
-    let of =
+    let amounts_of =
         |container: &Container| read(Some(&*resize::effective_resources(pod, container, side)));
     let mut running = Amounts::new();
     for container in &spec.containers {
-        add(&mut running, &of(container));
+        add(&mut running, &amounts_of(container));
     }
     let (mut sidecars, mut starting) = (Amounts::new(), Amounts::new());
     for container in spec.init_containers.iter().flatten() {
-        let mut own = of(container);
+        let mut init_amounts = amounts_of(container);
         if container.restart_policy.as_deref() == Some("Always") {
-            add(&mut running, &own);
-            add(&mut sidecars, &own);
+            add(&mut running, &init_amounts);
+            add(&mut sidecars, &init_amounts);
             max_assign(&mut starting, &sidecars);
         } else {
-            add(&mut own, &sidecars);
-            max_assign(&mut starting, &own);
+            add(&mut init_amounts, &sidecars);
+            max_assign(&mut starting, &init_amounts);
         }
     }
     max_assign(&mut running, &starting);

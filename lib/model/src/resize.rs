@@ -24,7 +24,7 @@ pub const INFEASIBLE: &str = "Infeasible";
 /// Reason for a pending resize that waits for free capacity.
 pub const DEFERRED: &str = "Deferred";
 
-const LISTS: [&str; 2] = ["containers", "initContainers"];
+const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 /// The resizable resources.
 const RESOURCES: [&str; 2] = ["cpu", "memory"];
 
@@ -33,7 +33,7 @@ const RESOURCES: [&str; 2] = ["cpu", "memory"];
 pub fn prepare(new: &mut Value, old: &Value) {
     let desired = std::mem::replace(new, old.clone());
     let fields = desired.pointer("/metadata/managedFields").cloned();
-    put(metadata_mut(new), "managedFields", fields.as_ref());
+    set_or_remove(metadata_mut(new), "managedFields", fields.as_ref());
     let version = meta::resource_version(&desired);
     if !version.is_empty() {
         meta::set_resource_version(new, version);
@@ -42,29 +42,29 @@ pub fn prepare(new: &mut Value, old: &Value) {
         let names = items(&pod["spec"][list]).iter();
         names.map(|it| text(it, "name").to_owned()).collect()
     };
-    if LISTS
+    if CONTAINER_LISTS
         .iter()
         .any(|list| names(&desired, list) != names(old, list))
     {
         new["spec"] = desired["spec"].clone();
         return;
     }
-    for list in LISTS {
+    for list in CONTAINER_LISTS {
         for (index, container) in items(&desired["spec"][list]).iter().enumerate() {
-            let own = map_mut(&mut new["spec"][list][index]);
-            put(own, "resources", container.get("resources"));
-            put(own, "resizePolicy", container.get("resizePolicy"));
+            let target = map_mut(&mut new["spec"][list][index]);
+            set_or_remove(target, "resources", container.get("resources"));
+            set_or_remove(target, "resizePolicy", container.get("resizePolicy"));
         }
     }
     let pod_level = desired["spec"].get("resources");
-    put(map_mut(&mut new["spec"]), "resources", pod_level);
+    set_or_remove(map_mut(&mut new["spec"]), "resources", pod_level);
     defaults::apply(kinds::POD, new);
     if new["spec"] != old["spec"] {
         meta::set_generation(new, meta::generation(old) + 1);
     }
 }
 
-fn put(map: &mut Map<String, Value>, field: &str, value: Option<&Value>) {
+fn set_or_remove(map: &mut Map<String, Value>, field: &str, value: Option<&Value>) {
     match value {
         Some(value) => drop(map.insert(field.to_owned(), value.clone())),
         None => drop(map.remove(field)),
@@ -83,7 +83,7 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     metadata::update(kinds::POD, new, old, &mut errors);
     crate::validate::ratcheted_errors(kinds::POD, new, old, &mut errors);
     let (after, before) = (&new["spec"], &old["spec"]);
-    for list in LISTS {
+    for list in CONTAINER_LISTS {
         let (after, before) = (items(&after[list]), items(&before[list]));
         let same = |(new, old): (&Value, &Value)| new["name"] == old["name"];
         if after.len() != before.len() || !after.iter().zip(before).all(same) {
@@ -107,9 +107,9 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
         "spec.resources",
         &mut errors,
     );
-    let mut others_change =
+    let mut other_fields_changed =
         non_resizable(&after["resources"]) != non_resizable(&before["resources"]);
-    for list in LISTS {
+    for list in CONTAINER_LISTS {
         for (index, old) in items(&before[list]).iter().enumerate() {
             let new = &after[list][index];
             let is_non_sidecar_init = list == "initContainers" && old["restartPolicy"] != "Always";
@@ -123,19 +123,19 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
             }
             let path = format!("spec.{list}[{index}].resources");
             forbid_removal(&new["resources"], &old["resources"], &path, &mut errors);
-            others_change |= new["resizePolicy"] != old["resizePolicy"]
+            other_fields_changed |= new["resizePolicy"] != old["resizePolicy"]
                 || non_resizable(&new["resources"]) != non_resizable(&old["resources"]);
         }
     }
-    if others_change {
+    if other_fields_changed {
         let detail = "only cpu and memory resources are mutable";
         errors.push(FieldError::forbidden("spec", detail));
     }
     errors
 }
 
-/// Returns false if the pod runs on a node of an older release, which reports no container resources and would ignore a
-/// resize.
+/// Returns false if the pod's node runs an older release. Such a node reports no container resources in the status and
+/// would ignore a resize.
 fn node_supports_resize(pod: &Value) -> bool {
     let running = items(&pod["status"]["containerStatuses"])
         .iter()
@@ -239,15 +239,16 @@ fn max_resources<'a>(
     allocated: Option<&'a Amounts>,
     actual: Option<&'a Amounts>,
 ) -> Cow<'a, Amounts> {
-    let known = allocated.is_some() || actual.is_some();
-    let desired = desired.filter(|_| !known || !is_infeasible(pod));
+    let current = allocated.is_some() || actual.is_some();
+    let desired = desired.filter(|_| !current || !is_infeasible(pod));
     let mut lists = [desired, allocated, actual].into_iter().flatten();
     let mut max = Cow::Borrowed(lists.next().unwrap_or(&EMPTY));
     for (name, amount) in lists.flatten() {
-        let is_more = |known: &Raw| {
-            known.0 != amount.0 && Quantity::parse(&amount.0).ok() > Quantity::parse(&known.0).ok()
+        let is_greater = |current: &Raw| {
+            current.0 != amount.0
+                && Quantity::parse(&amount.0).ok() > Quantity::parse(&current.0).ok()
         };
-        if max.get(name).is_none_or(is_more) {
+        if max.get(name).is_none_or(is_greater) {
             max.to_mut().insert(name.clone(), amount.clone());
         }
     }

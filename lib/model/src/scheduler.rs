@@ -100,7 +100,7 @@ pub enum Resource {
 }
 
 impl Resource {
-    fn named(name: &str) -> Resource {
+    fn from_name(name: &str) -> Resource {
         match name {
             "cpu" => Resource::Cpu,
             "memory" => Resource::Memory,
@@ -179,12 +179,12 @@ pub struct Schedulers(BTreeMap<String, Arc<Scheduler>>);
 
 impl Default for Schedulers {
     fn default() -> Schedulers {
-        Schedulers::of([Scheduler::with_defaults(DEFAULT)])
+        Schedulers::from_profiles([Scheduler::with_defaults(DEFAULT)])
     }
 }
 
 impl Schedulers {
-    fn of(all: impl IntoIterator<Item = Scheduler>) -> Schedulers {
+    fn from_profiles(all: impl IntoIterator<Item = Scheduler>) -> Schedulers {
         let all = all.into_iter();
         Schedulers(all.map(|it| (it.name.clone(), Arc::new(it))).collect())
     }
@@ -196,14 +196,14 @@ impl Schedulers {
     }
 
     /// Returns the profile for a pod's `schedulerName`, if it exists.
-    pub fn named(&self, name: &str) -> Option<&Arc<Scheduler>> {
+    pub fn get(&self, name: &str) -> Option<&Arc<Scheduler>> {
         self.0.get(if name.is_empty() { DEFAULT } else { name })
     }
 
-    /// Returns the named profile, or the default one if it does not exist. This allows explaining pods that no profile
-    /// schedules.
+    /// Returns the profile with this name, or the default profile if there is none. The fallback lets callers explain
+    /// scheduling for a pod whose `schedulerName` matches no profile.
     pub fn or_default(&self, name: &str) -> Arc<Scheduler> {
-        let found = self.named(name).or_else(|| self.named(DEFAULT)).cloned();
+        let found = self.get(name).or_else(|| self.get(DEFAULT)).cloned();
         found.unwrap_or_else(|| Arc::new(Scheduler::with_defaults(DEFAULT)))
     }
 
@@ -248,10 +248,10 @@ impl Schedulers {
             }
         };
         for (field, expected) in [("apiVersion", API_VERSION), ("kind", KIND)] {
-            let given = text(&file, field);
-            if given != expected {
+            let actual = text(&file, field);
+            if actual != expected {
                 let error =
-                    FieldError::not_supported(format!("{path}.{field}"), given, &[expected]);
+                    FieldError::not_supported(format!("{path}.{field}"), actual, &[expected]);
                 diagnostics.errors.push(error);
             }
         }

@@ -111,9 +111,9 @@ fn check_custom(
     let metadata = object.get_mut("metadata").map(Value::take);
     let mut unknown = Vec::new();
     if let (Some(wrapper), Some(metadata)) = (wrapper, metadata) {
-        let mut whole = serde_json::json!({ "metadata": metadata });
-        unknown = walk::walk(wrapper, &mut whole)?;
-        if let Some(metadata) = whole.get_mut("metadata").map(Value::take) {
+        let mut wrapped = serde_json::json!({ "metadata": metadata });
+        unknown = walk::walk(wrapper, &mut wrapped)?;
+        if let Some(metadata) = wrapped.get_mut("metadata").map(Value::take) {
             object["metadata"] = metadata;
         }
     }
@@ -166,8 +166,8 @@ pub fn check_patched_type(
         .map_err(|error| invalid_patch(patch, error))
 }
 
-fn invalid_patch(patch: &Value, why: String) -> Status {
-    let error = FieldError::invalid("patch", patch.clone(), why);
+fn invalid_patch(patch: &Value, reason: String) -> Status {
+    let error = FieldError::invalid("patch", patch.clone(), reason);
     Status::invalid_kind("", "", "", vec![error])
 }
 
@@ -208,14 +208,14 @@ fn apply_field_validation(
         .map(|field| format!("unknown field {field:?}"))
         .collect();
     problems.extend(duplicates);
-    let warned = |mut problems: Vec<String>| {
+    let with_legacy_warnings = |mut problems: Vec<String>| {
         problems.extend(legacy_warnings);
         problems
     };
     match mode {
-        FieldValidation::Ignore => Ok(warned(Vec::new())),
-        FieldValidation::Warn => Ok(warned(problems)),
-        FieldValidation::Strict if problems.is_empty() => Ok(warned(Vec::new())),
+        FieldValidation::Ignore => Ok(with_legacy_warnings(Vec::new())),
+        FieldValidation::Warn => Ok(with_legacy_warnings(problems)),
+        FieldValidation::Strict if problems.is_empty() => Ok(with_legacy_warnings(Vec::new())),
         FieldValidation::Strict => Err(format!("strict decoding error: {}", problems.join(", "))),
     }
 }

@@ -319,9 +319,9 @@ const LABEL_MAX_BYTES: usize = 63;
 /// Maximum length of a label key's prefix, which is a DNS subdomain.
 const PREFIX_MAX_BYTES: usize = 253;
 
-const NAME_PROBLEM: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
+const INVALID_NAME_MESSAGE: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
 
-fn name_characters(text: &str) -> bool {
+fn is_valid_name(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes
         .iter()
@@ -330,7 +330,7 @@ fn name_characters(text: &str) -> bool {
         && bytes.last().is_some_and(u8::is_ascii_alphanumeric)
 }
 
-fn dns_subdomain(text: &str) -> bool {
+fn is_dns_subdomain(text: &str) -> bool {
     text.split('.').all(|label| {
         let bytes = label.as_bytes();
         bytes
@@ -356,7 +356,7 @@ fn qualified_name_problems(key: &str) -> Vec<String> {
                         "prefix part must be no more than {PREFIX_MAX_BYTES} bytes"
                     ));
                 }
-                if !dns_subdomain(first) {
+                if !is_dns_subdomain(first) {
                     problems.push("prefix part a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')".to_string());
                 }
             }
@@ -364,7 +364,7 @@ fn qualified_name_problems(key: &str) -> Vec<String> {
         }
         _ => {
             return vec![format!(
-                "a qualified name {NAME_PROBLEM} with an optional DNS subdomain prefix and '/' (e.g. 'example.com/MyName')"
+                "a qualified name {INVALID_NAME_MESSAGE} with an optional DNS subdomain prefix and '/' (e.g. 'example.com/MyName')"
             )];
         }
     };
@@ -375,8 +375,8 @@ fn qualified_name_problems(key: &str) -> Vec<String> {
             "name part must be no more than {LABEL_MAX_BYTES} bytes"
         ));
     }
-    if !name_characters(name) {
-        problems.push(format!("name part {NAME_PROBLEM}"));
+    if !is_valid_name(name) {
+        problems.push(format!("name part {INVALID_NAME_MESSAGE}"));
     }
     problems
 }
@@ -386,7 +386,7 @@ fn label_value_problems(value: &str) -> Vec<String> {
     if value.len() > LABEL_MAX_BYTES {
         problems.push(format!("must be no more than {LABEL_MAX_BYTES} bytes"));
     }
-    if !value.is_empty() && !name_characters(value) {
+    if !value.is_empty() && !is_valid_name(value) {
         problems.push("a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')".to_string());
     }
     problems

@@ -64,7 +64,7 @@ impl Source {
     }
 
     /// Returns true if a selector that matches nothing was probably meant for these pods: they share a label key with
-    /// it, declare ports, and are not selected by any of `others`.
+    /// the selector, declare ports, and match none of the other Services' selectors (`others`).
     pub fn is_likely_target(&self, selector: &Labels, others: &[Labels]) -> bool {
         let shares_key = selector.keys().any(|key| self.labels.contains_key(key));
         shares_key && !self.ports.is_empty() && !others.iter().any(|other| self.is_selected(other))
@@ -72,10 +72,10 @@ impl Source {
 
     /// Formats the source's labels for the selector's keys.
     pub fn labels_for(&self, selector: &Labels) -> String {
-        let own = selector
+        let labels = selector
             .keys()
             .filter_map(|key| self.labels.get_key_value(key));
-        format_labels(own)
+        format_labels(labels)
     }
 }
 
@@ -115,15 +115,15 @@ pub fn problems(service: &Service, sources: &[Source]) -> Vec<Problem> {
 }
 
 fn check_target_port(index: usize, port: &ServicePort, selected: &[&Source]) -> Option<Problem> {
-    let Some(IntOrString::String(wanted)) = &port.target_port else {
+    let Some(IntOrString::String(port_name)) = &port.target_port else {
         return None;
     };
-    if wanted.is_empty() {
+    if port_name.is_empty() {
         return None;
     }
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let all = || selected.iter().flat_map(|source| &source.ports);
-    if all().any(|(name, of)| name == wanted && of == protocol) {
+    if all().any(|(name, port_protocol)| name == port_name && port_protocol == protocol) {
         return None;
     }
     let mut available: Vec<String> = all()
@@ -137,7 +137,7 @@ fn check_target_port(index: usize, port: &ServicePort, selected: &[&Source]) -> 
         false => format!("the named ports are {}", available.join(", ")),
     };
     Some(Problem::Port(format!(
-        "spec.ports[{index}].targetPort: the selected pods have no {protocol} port {wanted:?}: {available}"
+        "spec.ports[{index}].targetPort: the selected pods have no {protocol} port {port_name:?}: {available}"
     )))
 }
 
@@ -180,11 +180,12 @@ mod tests {
         let ports = json!([{"name": "http", "containerPort": 80},
             {"name": "dns", "containerPort": 53, "protocol": "UDP"}]);
         let all = [source("pod web", json!({"app": "web"}), ports)];
-        let of = |port: &str| problems(&service(json!({"app": "web"}), json!(port)), &all);
-        assert_eq!(of("http"), []);
+        let port_protocol =
+            |port: &str| problems(&service(json!({"app": "web"}), json!(port)), &all);
+        assert_eq!(port_protocol("http"), []);
         let problem = "spec.ports[0].targetPort: the selected pods have no TCP port \"dns\": the named ports are dns (UDP), \
              http (TCP)";
-        assert_eq!(of("dns"), [Problem::Port(problem.to_owned())]);
+        assert_eq!(port_protocol("dns"), [Problem::Port(problem.to_owned())]);
     }
 
     #[test]

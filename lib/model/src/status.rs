@@ -10,7 +10,8 @@ use serde_json::{Map, Value, json};
 
 use crate::kinds::Kind;
 
-/// Most field errors that a status lists. A request can cause one for every few bytes, each with a long message.
+/// Maximum number of field errors listed in a status. Without a limit, a request could cause one error, with a long
+/// message, for every few bytes of input.
 pub const MAX_CAUSES: usize = 256;
 
 /// Maximum length of a quoted field path in messages that can contain many paths.
@@ -98,7 +99,7 @@ impl Status {
         )
     }
 
-    /// Returns the 404 for a Kubernetes API that Trireme does not serve. `reason` names the alternative.
+    /// Returns the 404 for a Kubernetes API that Trireme does not serve. `reason` describes the alternative.
     pub fn not_served(reason: &str) -> Status {
         let mut status = Status::path_not_found();
         status.message = format!("{}: {reason}", status.message);
@@ -243,7 +244,7 @@ impl Status {
         Status::new(413, "RequestEntityTooLarge", message, None)
     }
 
-    /// The request exceeds a limit other than its size in bytes. The message names the limit.
+    /// Returns the 413 for a request that exceeds a limit other than its size in bytes. `message` must state the limit.
     pub fn limit_exceeded(message: impl Into<String>) -> Status {
         Status::new(413, "RequestEntityTooLarge", message, None)
     }

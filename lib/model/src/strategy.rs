@@ -80,14 +80,14 @@ pub fn prepare_create(kind: &Kind, object: &mut Value, uid: &str, now: jiff::Tim
 pub fn prepare_update(kind: &Kind, new: &mut Value, old: &Value) {
     prepare_metadata(kind, new, old);
     if has_status(kind) {
-        keep(new, old, "status");
+        restore_field(new, old, "status");
     }
     kind.rules().prepare_update(new, old);
     let rules = kind.rules();
-    let annotated = |object: &Value| object["metadata"]["annotations"].clone();
+    let annotations = |object: &Value| object["metadata"]["annotations"].clone();
     let increments = rules.tracks_generation()
         && (!same_content(kind, new, old)
-            || rules.annotations_bump_generation() && annotated(new) != annotated(old));
+            || rules.annotations_bump_generation() && annotations(new) != annotations(old));
     if increments {
         meta::set_generation(new, meta::generation(old) + 1);
     }
@@ -141,7 +141,7 @@ pub fn prepare_status_update(kind: &Kind, new: &mut Value, old: &Value) {
 pub fn prepare_approval(kind: &Kind, new: &mut Value, old: &Value) {
     let conditions = new["status"]["conditions"].clone();
     prepare_status_update(kind, new, old);
-    keep(new, old, "status");
+    restore_field(new, old, "status");
     let status = map_mut(map_mut(new).entry("status").or_insert_with(|| json!({})));
     match conditions {
         Value::Null => status.remove("conditions"),
@@ -204,21 +204,23 @@ fn dedup_owner_references(metadata: &mut Map<String, Value>) {
 /// custom resource's status counts unless it is a subresource.
 fn same_content(kind: &Kind, one: &Value, other: &Value) -> bool {
     let ignores_status = has_status(kind) || !kind.is_from_crd();
-    let counts = |name: &str| match name {
+    let affects_generation = |name: &str| match name {
         "metadata" | "apiVersion" | "kind" => false,
         "status" => !ignores_status,
         _ => true,
     };
     let fields = |object: &Value| {
         let fields = object.as_object().into_iter().flatten();
-        fields.filter(|(name, _)| counts(name)).count()
+        fields.filter(|(name, _)| affects_generation(name)).count()
     };
-    let agrees = |(name, value): (&String, &Value)| !counts(name) || other.get(name) == Some(value);
-    fields(one) == fields(other) && one.as_object().into_iter().flatten().all(agrees)
+    let is_equal = |(name, value): (&String, &Value)| {
+        !affects_generation(name) || other.get(name) == Some(value)
+    };
+    fields(one) == fields(other) && one.as_object().into_iter().flatten().all(is_equal)
 }
 
 /// Restores a top-level field to its stored value.
-pub(crate) fn keep(new: &mut Value, old: &Value, field: &str) {
+pub(crate) fn restore_field(new: &mut Value, old: &Value, field: &str) {
     match old.get(field) {
         Some(value) => map_mut(new).insert(field.to_owned(), value.clone()),
         None => map_mut(new).remove(field),
@@ -231,16 +233,17 @@ pub fn quality_of_service(pod: &Value) -> &'static str {
     let mut any = false;
     let mut guaranteed = true;
     let spec = &pod["spec"];
-    let own = &spec["resources"];
-    let all: Vec<&Value> = match own["limits"].is_null() && own["requests"].is_null() {
-        true => ["containers", "initContainers"]
-            .into_iter()
-            .filter_map(|list| spec[list].as_array())
-            .flatten()
-            .map(|container| &container["resources"])
-            .collect(),
-        false => vec![own],
-    };
+    let pod_resources = &spec["resources"];
+    let all: Vec<&Value> =
+        match pod_resources["limits"].is_null() && pod_resources["requests"].is_null() {
+            true => ["containers", "initContainers"]
+                .into_iter()
+                .filter_map(|list| spec[list].as_array())
+                .flatten()
+                .map(|container| &container["resources"])
+                .collect(),
+            false => vec![pod_resources],
+        };
     for resources in all {
         for resource in ["cpu", "memory"] {
             let amount =
@@ -416,9 +419,9 @@ mod tests {
             "Burstable"
         );
         // Pod-level resources override those of the containers.
-        let mut whole = pod(json!({"requests": {"cpu": "1"}}));
-        whole["spec"]["resources"] = json!({"limits": both, "requests": both});
-        assert_eq!(quality_of_service(&whole), "Guaranteed");
+        let mut pod_level = pod(json!({"requests": {"cpu": "1"}}));
+        pod_level["spec"]["resources"] = json!({"limits": both, "requests": both});
+        assert_eq!(quality_of_service(&pod_level), "Guaranteed");
     }
 
     #[test]

@@ -37,7 +37,7 @@ macro_rules! typed {
 /// Sets a missing `lastTransitionTime` to the Unix epoch. Kubernetes accepts such conditions on these kinds, but the
 /// Rust type requires the field. Otherwise one incomplete condition would make a Service undecodable and cut off its
 /// traffic.
-fn dated(mut object: Value) -> Value {
+fn default_transition_times(mut object: Value) -> Value {
     let conditions = object.pointer_mut("/status/conditions");
     let conditions = conditions.and_then(Value::as_array_mut).into_iter();
     for condition in conditions.flatten().filter_map(Value::as_object_mut) {
@@ -74,7 +74,7 @@ typed! {
     core::v1::ReplicationController;
     core::v1::ResourceQuota;
     core::v1::Secret;
-    core::v1::Service, after dated;
+    core::v1::Service, after default_transition_times;
     discovery::v1::EndpointSlice;
     flowcontrol::v1::FlowSchema;
     flowcontrol::v1::PriorityLevelConfiguration;
@@ -82,7 +82,7 @@ typed! {
     networking::v1::Ingress;
     networking::v1::IngressClass;
     networking::v1::NetworkPolicy;
-    networking::v1::ServiceCIDR, after dated;
+    networking::v1::ServiceCIDR, after default_transition_times;
     policy::v1::PodDisruptionBudget;
     rbac::v1::ClusterRole;
     resource::v1::DeviceClass;

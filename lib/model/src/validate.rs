@@ -79,7 +79,7 @@ pub fn with_warnings(
         let mut existing = Errors::new();
         kind.rules().validate(old, &mut existing);
         check_field_formats(kind, false, old, &mut existing);
-        remove_known(&mut errors, &existing);
+        remove_existing(&mut errors, &existing);
     }
     (errors, warnings)
 }
@@ -91,12 +91,12 @@ pub(crate) fn ratcheted_errors(kind: &Kind, new: &Value, old: &Value, errors: &m
     if !found.is_empty() {
         kind.rules().validate(old, &mut existing);
     }
-    remove_known(&mut found, &existing);
+    remove_existing(&mut found, &existing);
     errors.extend(found);
 }
 
-/// Removes the errors that are also in `known`, without comparing every pair.
-fn remove_known(errors: &mut Errors, existing: &[FieldError]) {
+/// Removes the errors that are also in `existing`. Uses a set to avoid comparing every pair.
+fn remove_existing(errors: &mut Errors, existing: &[FieldError]) {
     fn key(error: &FieldError) -> (&str, FieldErrorKind, String, &str) {
         (
             &error.field,
@@ -112,8 +112,8 @@ fn remove_known(errors: &mut Errors, existing: &[FieldError]) {
 /// Checks the kind's field formats, either inside or outside `status`.
 fn check_field_formats(kind: &Kind, in_status: bool, object: &Value, errors: &mut Errors) {
     let all = kind.rules().field_formats().iter();
-    let chosen = all.filter(|(path, _)| path.starts_with("status.") == in_status);
-    field_format::check(chosen, object, "", errors);
+    let selected = all.filter(|(path, _)| path.starts_with("status.") == in_status);
+    field_format::check(selected, object, "", errors);
 }
 
 /// Returns warnings about an object that is valid but probably not as intended.
@@ -147,7 +147,7 @@ pub fn status_with_warnings(
         let mut existing = Errors::new();
         kind.rules().validate_status(old, old, &mut existing);
         check_field_formats(kind, true, old, &mut existing);
-        remove_known(&mut errors, &existing);
+        remove_existing(&mut errors, &existing);
     }
     (errors, warnings)
 }
@@ -232,7 +232,7 @@ pub(crate) fn items(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-/// The items of a list by one of their string fields.
+/// The items of a list, indexed by one of their string fields.
 pub(crate) type Index<'a> = BTreeMap<&'a str, &'a Value>;
 
 /// Indexes a list, so that checking another list against it takes linear time. For duplicate keys, the first item wins.
@@ -257,17 +257,17 @@ pub(crate) fn check_immutable(
     detail: &str,
     errors: &mut Errors,
 ) {
-    let at = |object: &Value| {
+    let value_at = |object: &Value| {
         path.iter()
             .fold(object.clone(), |value, field| value[*field].clone())
     };
-    let (after, before) = (at(new), at(old));
+    let (after, before) = (value_at(new), value_at(old));
     if after != before {
         errors.push(FieldError::invalid(path.join("."), after, detail));
     }
 }
 
-/// Reports an error for each named field that is negative.
+/// Reports an error for each of `fields` whose value is negative.
 pub(crate) fn not_negative(value: &Value, path: &str, fields: &[&str], errors: &mut Errors) {
     for field in fields {
         if let Some(number) = value[*field].as_i64().filter(|number| *number < 0) {
@@ -291,10 +291,10 @@ pub(crate) fn one_of(
 ) {
     match text(value, field) {
         "" => errors.push(FieldError::required(format!("{path}.{field}"), "")),
-        given if allowed.contains(&given) => {}
-        given => errors.push(FieldError::not_supported(
+        actual if allowed.contains(&actual) => {}
+        actual => errors.push(FieldError::not_supported(
             format!("{path}.{field}"),
-            given,
+            actual,
             allowed,
         )),
     }

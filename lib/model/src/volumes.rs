@@ -12,13 +12,13 @@ use sha2::{Digest, Sha256};
 
 /// Name of the local-path provisioner, and the finalizer on its volumes.
 pub const LOCAL_PATH: &str = "trireme.dev/local-path";
-/// Volume label that names the node that holds the directory.
+/// Volume label whose value is the name of the node that holds the directory.
 pub const NODE_LABEL: &str = "trireme.dev/node";
 /// Node annotation with the root directory for local volumes. A node without it cannot provision any.
 pub const DIRECTORY: &str = "trireme.dev/volumes";
-/// Volume annotation that names the provisioner.
+/// Volume annotation whose value is the name of the provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// Claim annotation that names the node selected for the claim's first pod.
+/// Claim annotation whose value is the name of the node selected for the claim's first pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Finalizer that protects a claim while a pod uses it.
 pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
@@ -48,18 +48,21 @@ pub fn digest(text: &str) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-const ATTACHMENT: &str = "csi-";
+const ATTACHMENT_PREFIX: &str = "csi-";
 
 /// Returns the VolumeAttachment name for a CSI volume and a node. It matches the name in Kubernetes, so that operators
 /// can find it.
 pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
-    format!("{ATTACHMENT}{}", digest(&format!("{handle}{driver}{node}")))
+    format!(
+        "{ATTACHMENT_PREFIX}{}",
+        digest(&format!("{handle}{driver}{node}"))
+    )
 }
 
-/// Returns true if the name has the prefix of generated VolumeAttachment names. Other attachments belong to their
-/// creators.
+/// Returns true if the name has the prefix of the VolumeAttachment names that the controller generates. Attachments
+/// with other names are managed by the clients that created them.
 pub fn is_attachment_name(name: &str) -> bool {
-    name.starts_with(ATTACHMENT)
+    name.starts_with(ATTACHMENT_PREFIX)
 }
 
 /// Returns a CSI volume's name in a node's `volumesInUse` and `volumesAttached`.

@@ -124,15 +124,15 @@ fn run(text: &str) -> String {
                     let kind = table
                         .find_kind(meta::api_version(&object), meta::kind(&object))
                         .expect("the kind is registered");
-                    let mut again = object.clone();
-                    defaults::apply(kind, &mut again);
-                    schema::check(kind, &mut again, FieldValidation::Strict)
+                    let mut redefaulted = object.clone();
+                    defaults::apply(kind, &mut redefaulted);
+                    schema::check(kind, &mut redefaulted, FieldValidation::Strict)
                         .expect("the stored object passes the schema check");
-                    assert_eq!(again, object, "{title}: defaults are not idempotent");
+                    assert_eq!(redefaulted, object, "{title}: defaults are not idempotent");
                     if kind == kinds::CUSTOM_RESOURCE_DEFINITION {
-                        // A CRD without a status is served.
-                        meta::map_mut(&mut again).remove("status");
-                        let definition = ParsedCrd::read(&again).expect("a valid CRD");
+                        // Remove the status, because a CRD without one counts as established and is served.
+                        meta::map_mut(&mut redefaulted).remove("status");
+                        let definition = ParsedCrd::read(&redefaulted).expect("a valid CRD");
                         table =
                             Arc::new(Kinds::with(&[definition]).expect("a registry with the CRD"));
                     }

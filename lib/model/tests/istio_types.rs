@@ -29,11 +29,11 @@ fn stored() -> Vec<Value> {
 fn assert_round_trip<S: Default + DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(
     object: &Value,
 ) {
-    let read: Object<S> = Object::read(object).expect("decode the stored object");
-    let written = serde_json::to_value(&read).expect("encode the typed object");
-    let second: Object<S> = Object::read(&written).expect("decode the encoded object");
-    assert_eq!(second, read);
-    assert_fields_kept(&object["spec"], &written["spec"], "spec");
+    let decoded: Object<S> = Object::read(object).expect("decode the stored object");
+    let encoded = serde_json::to_value(&decoded).expect("encode the typed object");
+    let second: Object<S> = Object::read(&encoded).expect("decode the encoded object");
+    assert_eq!(second, decoded);
+    assert_fields_kept(&object["spec"], &encoded["spec"], "spec");
 }
 
 /// Asserts that every field survives, except those with a default value. Durations may be formatted differently.

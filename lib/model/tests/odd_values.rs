@@ -81,8 +81,8 @@ fn write(kind: &kinds::Kind, object: &Value, old: &Value) {
 }
 
 #[test]
-fn no_odd_value_panics() {
-    let odd = [
+fn unexpected_values_do_not_panic() {
+    let unexpected = [
         json!(null),
         json!(true),
         json!(-3),
@@ -96,7 +96,11 @@ fn no_odd_value_panics() {
         json!({"": {"x": null}, "type": 3}),
     ];
     let manifests = manifests();
-    assert!(manifests.len() > 15, "only {} manifests", manifests.len());
+    assert!(
+        manifests.len() > 15,
+        "found only {} manifests in the golden files",
+        manifests.len()
+    );
     for old in &manifests {
         let kind = kinds::Kinds::built_in()
             .find_kind(meta::api_version(old), meta::kind(old))
@@ -105,7 +109,7 @@ fn no_odd_value_panics() {
         let mut found = Vec::new();
         pointers(old, "", &mut found);
         for pointer in &found {
-            for value in &odd {
+            for value in &unexpected {
                 let mut object = old.clone();
                 *object
                     .pointer_mut(pointer)

@@ -186,12 +186,12 @@ fn pod_encodes_as_go_clients_expect() {
         original.spec.as_ref().unwrap().containers[0].resources
     );
     assert_eq!(spec.termination_grace_period_seconds, Some(0));
-    let (written, wanted) = (decoded.metadata.unwrap(), original.metadata.unwrap());
-    assert_eq!(written.labels, wanted.labels);
-    assert_eq!(written.creation_timestamp, wanted.creation_timestamp);
+    let (encoded, expected) = (decoded.metadata.unwrap(), original.metadata.unwrap());
+    assert_eq!(encoded.labels, expected.labels);
+    assert_eq!(encoded.creation_timestamp, expected.creation_timestamp);
     assert_eq!(
-        written.managed_fields[0].fields_v1,
-        wanted.managed_fields[0].fields_v1
+        encoded.managed_fields[0].fields_v1,
+        expected.managed_fields[0].fields_v1
     );
 }
 
@@ -348,10 +348,10 @@ fn corrupt_input_does_not_panic() {
     for end in 0..bytes.len() {
         let _ = protobuf::decode(&bytes[..end]);
     }
-    for at in 4..bytes.len() {
+    for index in 4..bytes.len() {
         for flip in [0x01, 0x80, 0xff] {
             let mut damaged = bytes.clone();
-            damaged[at] ^= flip;
+            damaged[index] ^= flip;
             let _ = protobuf::decode(&damaged);
         }
     }

@@ -12,14 +12,15 @@ use regex::{Regex, RegexBuilder};
 
 pub use cost::Cost;
 
-/// Maximum length of a pattern. A longer one rarely compiles within [`MAX_COMPILED_BYTES`], and would have to be parsed
-/// first.
+/// Maximum length of a pattern. A longer pattern rarely compiles within [`MAX_COMPILED_BYTES`], and rejecting it by
+/// length avoids the cost of parsing it.
 pub const MAX_PATTERN_BYTES: usize = 64 * 1024;
 
 /// Limit on [`Cost::classes`]: 500 Unicode classes, or 20 that are case-folded over all of Unicode.
 pub const MAX_CLASS_COST: u64 = 500_000;
 
-/// Maximum size of one compiled regular expression. A cluster with 1,000 CRDs has thousands of them.
+/// Maximum size of one compiled regular expression. The limit bounds total memory, because a cluster with 1,000 CRDs
+/// has thousands of regular expressions.
 const MAX_COMPILED_BYTES: usize = 1024 * 1024;
 
 /// Maximum compiled size of a regular expression in the proxy, which keeps a table of 1,000 routes within tens of
@@ -87,18 +88,19 @@ fn translate(pattern: &str) -> String {
         match ch {
             '\\' => {
                 let escaped = rest[1..].chars().next();
-                let taken = 1 + escaped.map_or(0, char::len_utf8);
+                let escape_len = 1 + escaped.map_or(0, char::len_utf8);
                 // A named Unicode class such as `\p{Greek}`.
-                let named = matches!(escaped, Some('p' | 'P')) && rest[taken..].starts_with('{');
-                let taken = match named {
+                let is_named_class =
+                    matches!(escaped, Some('p' | 'P')) && rest[escape_len..].starts_with('{');
+                let escape_len = match is_named_class {
                     true => rest.find('}').map_or(rest.len(), |end| end + 1),
-                    false => taken,
+                    false => escape_len,
                 };
                 match escaped.and_then(|escaped| ascii_class(escaped, class)) {
                     Some(replacement) => out.push_str(replacement),
-                    None => out.push_str(&rest[..taken]),
+                    None => out.push_str(&rest[..escape_len]),
                 }
-                rest = &rest[taken..];
+                rest = &rest[escape_len..];
                 continue;
             }
             '[' if class && rest.starts_with("[:") => {

@@ -28,8 +28,9 @@ pub const MAX_DEPTH: usize = 127;
 /// largest stored object. A larger input may add as much as its own length.
 pub const MAX_ALIAS_BYTES: usize = 2 * 1024 * 1024;
 
-/// Limit on the sum of the nesting depths of all nodes, because libyaml's cost for a token grows with its depth. A CRD of
-/// 1.5 MiB reaches about 2 million. Inputs of more than 1 MB may have [`MAX_TOTAL_DEPTH_PER_BYTE`] for each byte.
+/// Limit on the sum of the nesting depths of all nodes, because libyaml's cost for a token grows with its depth. A CRD
+/// of 1.5 MiB reaches a sum of about 2 million. For inputs of more than 1 MB, the limit is [`MAX_TOTAL_DEPTH_PER_BYTE`]
+/// times the input length.
 pub const MAX_TOTAL_DEPTH: usize = 8_000_000;
 const MAX_TOTAL_DEPTH_PER_BYTE: usize = 8;
 
@@ -100,7 +101,8 @@ impl<'a> Checked<'a> {
     }
 }
 
-/// libyaml reads all directives before it emits an event, so they are counted in the text.
+/// Enforces [`MAX_TAG_DIRECTIVES`]. The directives are counted in the raw text, because libyaml reads all of them
+/// before it emits an event.
 fn check_directives(text: &str) -> Result<(), LimitError> {
     const LINE_STARTS: [char; 6] = ['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}', '\u{feff}'];
     let mut directives = text
@@ -289,7 +291,7 @@ mod tests {
             },
         ];
         for style in styles {
-            from_str::<Value>(&style(MAX_DEPTH)).expect("at the limit");
+            from_str::<Value>(&style(MAX_DEPTH)).expect("input at the limit should parse");
             assert_eq!(exceeded(&style(MAX_DEPTH + 1)), Some(Limit::Depth));
         }
     }
@@ -299,19 +301,22 @@ mod tests {
         let many = "[{".repeat(1000);
         let text =
             format!("# {many}\na: '{many}'\nb: \"\\\"{many}\"\nc: |\n  {many}\nd: x{many}\n");
-        let value: Value = from_str(&text).expect("no nesting");
+        let value: Value =
+            from_str(&text).expect("brackets in strings and comments should not count as nesting");
         assert_eq!(value["c"], format!("{many}\n"));
     }
 
     #[test]
     fn an_error_names_the_document_the_line_and_the_limit() {
         let text = format!("a: 1\n---\nb: {}", "[".repeat(200));
-        let error = Checked::new(&text).expect_err("too deep");
+        let error = Checked::new(&text).expect_err("the input should exceed the depth limit");
         assert_eq!(error.document, 2);
         let message = "line 3: nesting exceeds the limit of 127 levels";
         assert_eq!(error.to_string(), message);
         assert_eq!(
-            from_str::<Value>(&text).expect_err("too deep").to_string(),
+            from_str::<Value>(&text)
+                .expect_err("the input should exceed the depth limit")
+                .to_string(),
             message
         );
     }
@@ -320,7 +325,8 @@ mod tests {
     fn aliases_may_expand_up_to_the_limit() {
         let scalar = "x".repeat(1024 - NODE_OVERHEAD_BYTES);
         let aliases = |count| format!("- &a {scalar}\n{}", "- *a\n".repeat(count));
-        from_str::<Value>(&aliases(MAX_ALIAS_BYTES / 1024)).expect("at the limit");
+        from_str::<Value>(&aliases(MAX_ALIAS_BYTES / 1024))
+            .expect("input at the limit should parse");
         assert_eq!(
             exceeded(&aliases(MAX_ALIAS_BYTES / 1024 + 1)),
             Some(Limit::AliasBytes(MAX_ALIAS_BYTES))
@@ -331,7 +337,7 @@ mod tests {
     #[test]
     fn an_alias_refers_to_the_latest_anchor_of_its_name() {
         let text = "[é, &a one, *a, &a two, *a, &b three, *b, '&a *a']";
-        let values: Vec<String> = from_str(text).expect("a redefined anchor");
+        let values: Vec<String> = from_str(text).expect("a redefined anchor should be accepted");
         assert_eq!(
             values,
             ["é", "one", "one", "two", "two", "three", "three", "&a *a"]
@@ -345,7 +351,8 @@ mod tests {
             let all: String = (0..count).map(|it| format!("%TAG !a{it}! x\n")).collect();
             all + "--- a"
         };
-        from_str::<Value>(&directives(MAX_TAG_DIRECTIVES)).expect("at the limit");
+        from_str::<Value>(&directives(MAX_TAG_DIRECTIVES))
+            .expect("input at the limit should parse");
         let past = directives(MAX_TAG_DIRECTIVES + 1);
         assert_eq!(exceeded(&past), Some(Limit::TagDirectives));
         let tag = |bytes: usize| format!("%TAG !e! {}\n--- !e!t a", "x".repeat(bytes - 1));

@@ -94,7 +94,8 @@ impl<'a> Parser<'a> {
         let mut references = Vec::new();
         loop {
             let mut raw = MaybeUninit::<unsafe_libyaml::yaml_token_t>::uninit();
-            // SAFETY: as in `events`, for a token.
+            // SAFETY: the parser is initialized. A successful call initializes the token, which is read and then freed
+            // once.
             let (kind, span) = unsafe {
                 if unsafe_libyaml::yaml_parser_scan(self.raw.cast(), raw.as_mut_ptr()).fail {
                     return references;

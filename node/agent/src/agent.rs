@@ -12,7 +12,7 @@ use crate::host::checkpoint;
 use crate::images::Images;
 use crate::kubelet_api;
 use crate::mesh::ambient::{self, Ambient};
-use crate::network::services::{self, Published, Services};
+use crate::network::services::{self, Publishers, Services};
 use crate::network::{NodeNetwork, firewall, ipam, ipv6, loadbalancer, network_policy, routes};
 use crate::node::eviction::{self, EvictionManager};
 use crate::node::image_gc::{self, ImageGc};
@@ -114,7 +114,7 @@ pub(crate) async fn run(
         .map_err(|error| AgentError::Tls(error.to_string()))?;
     let client = ClientConfig::new(config.servers.clone(), tls, "kubelet");
     let client = Client::with_known_servers(client, config.known_servers.clone())?;
-    let serving = kubelet_api::tls(&config)?;
+    let serving_tls = kubelet_api::tls(&config)?;
     let listener = tokio::net::TcpListener::bind(config.listen)
         .await
         .map_err(|error| AgentError::io(format!("listening on {}", config.listen), error))?;
@@ -265,7 +265,7 @@ pub(crate) async fn run(
     ));
     tasks.spawn(services::run(
         network.clone(),
-        Published { view, names },
+        Publishers { view, names },
         shutdown.clone(),
     ));
     tasks.spawn(services::health_check::serve(
@@ -284,7 +284,7 @@ pub(crate) async fn run(
         runtime,
         pod_network,
         listener,
-        serving,
+        serving_tls,
         shutdown.clone(),
     ));
     tasks.spawn(image_gc::run(image_gc, shutdown.clone()));
@@ -301,7 +301,7 @@ pub(crate) async fn run(
     ));
 
     shutdown.cancelled().await;
-    let ended = tokio::time::timeout(SHUTDOWN_TIMEOUT, async {
+    let stopped = tokio::time::timeout(SHUTDOWN_TIMEOUT, async {
         drop(pod_manager);
         while let Some(result) = tasks.join_next().await {
             if let Err(error) = result {
@@ -310,7 +310,7 @@ pub(crate) async fn run(
         }
     })
     .await;
-    if ended.is_err() {
+    if stopped.is_err() {
         tracing::warn!(
             left = tasks.len(),
             "timed out waiting for tasks to stop; aborting them"

@@ -33,7 +33,8 @@ pub struct AgentConfig {
     pub data: PathBuf,
     /// The configured API addresses, `host:port`.
     pub servers: Vec<String>,
-    /// The addresses known at start-up. The agent publishes every change of the members here.
+    /// The API server addresses known at startup. The agent publishes every change of cluster membership on this
+    /// channel.
     pub known_servers: watch::Sender<KnownServers>,
     /// The cluster's CA bundle, used to verify API servers and clients of port 10250.
     pub trust: Arc<TrustStore>,
@@ -91,8 +92,8 @@ pub struct AgentConfig {
 impl AgentConfig {
     /// Returns the cluster's IPv4 pod CIDR and Service CIDR, or `None` in an IPv6-only cluster.
     pub(crate) fn ipv4_cidrs(&self) -> Option<(Cidr, Cidr)> {
-        let of = |all: &str| all.split(',').find_map(|range| range.parse().ok());
-        of(&self.cluster_cidr).zip(of(&self.service_cidr))
+        let parse_ipv4 = |all: &str| all.split(',').find_map(|range| range.parse().ok());
+        parse_ipv4(&self.cluster_cidr).zip(parse_ipv4(&self.service_cidr))
     }
 
     /// Checks that the primary CIDRs are valid and in the same IP family as the node's internal address.

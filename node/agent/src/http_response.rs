@@ -23,7 +23,7 @@ pub(crate) fn text(status: StatusCode, text: impl Into<String>) -> Response<Body
     response
 }
 
-pub(crate) fn document(value: &Value) -> Response<Body> {
+pub(crate) fn json_response(value: &Value) -> Response<Body> {
     let mut response = Response::new(full_body(value.to_string()));
     let kind = http::HeaderValue::from_static("application/json");
     response

@@ -16,7 +16,7 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// the socket address limit.
 pub(crate) struct Socket {
     pub channel: Channel,
-    /// Keeps the descriptor in the channel's address open.
+    /// Keeps the directory open, because the channel's address refers to its file descriptor.
     _directory: File,
 }
 

@@ -171,10 +171,11 @@ impl Plugins {
         watcher: &PluginWatcher,
         found: &BTreeMap<PathBuf, SocketId>,
     ) -> Vec<(PathBuf, SocketId)> {
-        let (kept, removed): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut self.plugins)
-            .into_iter()
-            .partition(|(path, plugin)| found.get(path) == Some(&plugin.socket_id));
-        self.plugins = kept;
+        let (remaining, removed): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            std::mem::take(&mut self.plugins)
+                .into_iter()
+                .partition(|(path, plugin)| found.get(path) == Some(&plugin.socket_id));
+        self.plugins = remaining;
         for (path, plugin) in removed {
             let Some(name) = &plugin.name else { continue };
             tracing::info!(driver = %name, "driver deregistered");
@@ -303,12 +304,12 @@ mod tests {
     #[test]
     fn finds_sockets_in_subdirectories() {
         let root = tempfile::tempdir().unwrap();
-        let below = root.path().join("driver");
-        std::fs::create_dir(&below).unwrap();
+        let subdirectory = root.path().join("driver");
+        std::fs::create_dir(&subdirectory).unwrap();
         std::fs::write(root.path().join("file"), "").unwrap();
-        let path = below.join("reg.sock");
+        let path = subdirectory.join("reg.sock");
         let _listener = UnixListener::bind(&path).unwrap();
-        let _hidden = UnixListener::bind(below.join(".reg.sock")).unwrap();
+        let _hidden = UnixListener::bind(subdirectory.join(".reg.sock")).unwrap();
         assert_eq!(sockets(root.path()).keys().collect::<Vec<_>>(), [&path]);
         std::fs::remove_file(&path).unwrap();
         assert!(sockets(root.path()).is_empty());

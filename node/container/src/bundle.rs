@@ -88,8 +88,8 @@ pub(crate) fn config(
     }
     // Mount devices after the volumes, which would otherwise hide them.
     let is_free = |device: &&&Device| {
-        let mut taken = spec.mounts.iter();
-        !taken.any(|mount| mount.destination == device.container_path)
+        let mut volume_mounts = spec.mounts.iter();
+        !volume_mounts.any(|mount| mount.destination == device.container_path)
     };
     mounts.extend(bound.iter().filter(is_free).map(|device| {
         json!({"destination": device.container_path, "type": "bind",
@@ -367,9 +367,9 @@ fn expand_device(device: &Device) -> Vec<Device> {
     let inner = host_devices(&device.host_path, HOST_DEVICE_DEPTH).into_iter();
     inner
         .map(|path| {
-            let below = path.strip_prefix(&device.host_path).unwrap_or(&path);
+            let relative = path.strip_prefix(&device.host_path).unwrap_or(&path);
             Device {
-                container_path: device.container_path.join(below),
+                container_path: device.container_path.join(relative),
                 permissions: device.permissions.clone(),
                 host_path: path,
             }

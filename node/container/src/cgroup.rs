@@ -50,8 +50,8 @@ pub struct Stats {
 
 /// The kernel's default CFS period.
 const CPU_PERIOD_US: u64 = 100_000;
-/// An exiting process keeps its cgroup busy briefly after it is reaped (under 20 ms observed), so 200 attempts 5 ms
-/// apart distinguish a leak from a delay.
+/// Maximum number of attempts to remove a cgroup. An exiting process keeps its cgroup busy briefly after it is reaped
+/// (under 20 ms observed), so a cgroup that is still busy after 200 attempts, 5 ms apart, has leaked a process.
 const MAX_REMOVE_ATTEMPTS: u32 = 200;
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum depth to traverse in cgroups that a container created itself.
@@ -64,7 +64,7 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// `path` is absolute and the same in every hierarchy.
+    /// Creates a handle to the cgroup at `path`, which is absolute and the same in every hierarchy.
     pub fn new(path: impl Into<String>) -> Self {
         Cgroup { path: path.into() }
     }
@@ -169,8 +169,8 @@ impl Cgroup {
             directory.push(part);
             make_directory(&directory).map_err(|e| self.error("create", e))?;
             for file in ["cpuset.cpus", "cpuset.mems"] {
-                let own = fs::read_to_string(directory.join(file)).unwrap_or_default();
-                if own.trim().is_empty() {
+                let current = fs::read_to_string(directory.join(file)).unwrap_or_default();
+                if current.trim().is_empty() {
                     let inherited = fs::read_to_string(parent.join(file))
                         .map_err(|e| self.error("read the parent's cpuset", e))?;
                     fs::write(directory.join(file), inherited.trim())
@@ -339,7 +339,7 @@ impl Cgroup {
                 return;
             }
             for pid in processes {
-                // SAFETY: plain system call.
+                // SAFETY: `kill` takes no pointers.
                 unsafe { libc::kill(pid as libc::pid_t, libc::SIGKILL) };
             }
         }

@@ -30,7 +30,7 @@ impl Runtime {
             let mut own = open_own_cgroup_procs();
             while runtime.is_warmup_active() {
                 if let Some(group) = &mut own {
-                    // A rejected write warms the path too, so ignore errors.
+                    // Ignore errors, because a rejected write also keeps the migration path warm.
                     let _ = group.write_all(b"0");
                 }
                 std::thread::sleep(WARMUP_INTERVAL);

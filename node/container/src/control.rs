@@ -38,21 +38,21 @@ pub(crate) enum HelperReply {
 
 /// Creates a connected pair of close-on-exec `SOCK_SEQPACKET` sockets.
 pub(crate) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
-    let mut both = [0 as RawFd; 2];
-    // SAFETY: `both` has room for the two descriptors the kernel returns.
+    let mut fds = [0 as RawFd; 2];
+    // SAFETY: `fds` has space for the two descriptors that the kernel returns.
     let result = unsafe {
         libc::socketpair(
             libc::AF_UNIX,
             libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC,
             0,
-            both.as_mut_ptr(),
+            fds.as_mut_ptr(),
         )
     };
     if result < 0 {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: both descriptors were just created and have no other owner.
-    unsafe { Ok((OwnedFd::from_raw_fd(both[0]), OwnedFd::from_raw_fd(both[1]))) }
+    unsafe { Ok((OwnedFd::from_raw_fd(fds[0]), OwnedFd::from_raw_fd(fds[1]))) }
 }
 
 #[repr(C, align(8))]

@@ -14,7 +14,7 @@ use crate::hierarchy::is_unified;
 const V2_WEIGHT: (&str, u64, u64) = ("cpu.weight", 1, 10_000);
 const V1_SHARES: (&str, u64, u64) = ("cpu.shares", 2, 262_144);
 
-/// Serializes updates, so that the last writer has seen every pod created before it.
+/// Serializes weight updates, so that the last update accounts for every pod created before it.
 static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 /// Sets the weight of the QoS cgroup `parent` from the pods in it. Guaranteed pods have no QoS cgroup.

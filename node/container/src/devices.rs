@@ -29,7 +29,7 @@ const ACCESS_READ: u32 = 2;
 const ACCESS_WRITE: u32 = 4;
 
 impl DeviceRule {
-    /// `access` is any of `r`, `w`, `m`.
+    /// Creates a rule. `access` is any combination of `r` (read), `w` (write) and `m` (mknod).
     pub fn new(kind: DeviceKind, major: Option<u32>, minor: Option<u32>, access: &str) -> Self {
         let access = access.chars().fold(0, |bits, letter| {
             bits | match letter {
@@ -57,7 +57,8 @@ pub(crate) fn default_rules() -> Vec<DeviceRule> {
         DeviceRule::new(Character, None, None, "m"),
         DeviceRule::new(Character, Some(136), None, "rwm"),
     ];
-    // null, zero, full, random, urandom; tty, console, ptmx.
+    // The devices are `/dev/null`, `zero`, `full`, `random` and `urandom` (major 1), and `tty`, `console` and `ptmx`
+    // (major 5).
     for (major, minor) in [
         (1, 3),
         (1, 5),
@@ -109,7 +110,7 @@ fn instruction(operation: u8, to: u8, from: u8, offset: i16, constant: u32) -> I
 }
 
 fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
-    // r1 points at { access << 16 | type, major, minor }.
+    // Register r1 points to the access request: `{ access << 16 | type, major, minor }`.
     let mut code = vec![
         instruction(LOAD_WORD, 2, 1, 0, 0),
         instruction(AND_CONSTANT, 2, 0, 0, 0xffff),
@@ -222,7 +223,7 @@ mod tests {
     /// A process in a real v2 cgroup can open only the devices that the rules allow.
     #[test]
     fn kernel_enforces_device_rules() {
-        // SAFETY: plain system call.
+        // SAFETY: `geteuid` has no preconditions.
         if unsafe { libc::geteuid() } != 0 {
             return;
         }
@@ -237,7 +238,7 @@ mod tests {
         let cgroup = Path::new(root).join(format!("trireme-devices-{}", std::process::id()));
         std::fs::create_dir(&cgroup).expect("cgroup");
         let mut rules = default_rules();
-        // /dev/kmsg, for reading only.
+        // Allow `/dev/kmsg` for reading only.
         rules.push(DeviceRule::new(
             DeviceKind::Character,
             Some(1),

@@ -193,14 +193,14 @@ async fn read_limited(stream: Option<Reader>, limit: usize) -> Vec<u8> {
     let Some(mut stream) = stream else {
         return Vec::new();
     };
-    let mut kept = Vec::new();
+    let mut output = Vec::new();
     let mut buffer = [0u8; 4096];
     while let Ok(count) = stream.read(&mut buffer).await {
         if count == 0 {
             break;
         }
-        let remaining = limit.saturating_sub(kept.len());
-        kept.extend_from_slice(&buffer[..count.min(remaining)]);
+        let remaining = limit.saturating_sub(output.len());
+        output.extend_from_slice(&buffer[..count.min(remaining)]);
     }
-    kept
+    output
 }

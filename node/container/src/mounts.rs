@@ -29,9 +29,9 @@ impl MountPoint {
         let Some(parent) = all.iter().find(|mount| mount.id == self.parent) else {
             return false;
         };
-        let below = self.path.strip_prefix(&parent.path);
+        let relative = self.path.strip_prefix(&parent.path);
         parent.device == self.device
-            && below.is_ok_and(|below| parent.root.join(below) == self.root)
+            && relative.is_ok_and(|relative| parent.root.join(relative) == self.root)
     }
 }
 
@@ -106,23 +106,23 @@ pub fn unshare(directory: &Path) -> io::Result<()> {
         found => found?,
     };
     let all = mount_points()?;
-    let own = |mount: &MountPoint| mount.path == directory && mount.is_self_bind(&all);
-    if all.iter().any(own) {
+    let is_share_mount = |mount: &MountPoint| mount.path == directory && mount.is_self_bind(&all);
+    if all.iter().any(is_share_mount) {
         umount2(&directory, MntFlags::MNT_DETACH)?;
     }
     Ok(())
 }
 
-/// Deletes a directory tree; succeeds if it does not exist. Fails without deleting anything while a file system is
-/// mounted in the tree, because the files there belong to that file system's owner.
+/// Deletes a directory tree, and succeeds if it does not exist. Fails without deleting anything while a file system is
+/// mounted in the tree, so that the mounted file system's data is never deleted.
 pub fn remove_tree(directory: &Path) -> io::Result<()> {
     let remove = || {
         // The kernel lists mounts by canonical path. If the last component is a symlink, it is deleted, not followed.
-        let real = match directory.parent().zip(directory.file_name()) {
+        let canonical = match directory.parent().zip(directory.file_name()) {
             Some((parent, name)) if directory.is_absolute() => parent.canonicalize()?.join(name),
             _ => directory.canonicalize()?,
         };
-        let inside = |mount: &MountPoint| mount.path.starts_with(&real);
+        let inside = |mount: &MountPoint| mount.path.starts_with(&canonical);
         if let Some(mount) = mount_points()?.into_iter().find(inside) {
             let message = format!(
                 "{} is a mount point; unmount it first",

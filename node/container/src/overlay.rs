@@ -103,7 +103,7 @@ fn mount_with_fsopen(
 fn set_directory(context: &OwnedFd, key: &str, directory: &File) -> Result<(), rustix::io::Errno> {
     match rustix::mount::fsconfig_set_fd(context.as_fd(), key, directory.as_fd()) {
         Ok(()) => Ok(()),
-        // Kernel before 6.5. Fail early, because it would accept any string option and later log an error.
+        // The kernel is older than 6.5. Fail early, because it would accept any string option and log an error later.
         Err(error @ rustix::io::Errno::OPNOTSUPP) => Err(error),
         Err(_) => rustix::mount::fsconfig_set_string(context.as_fd(), key, fd_path(directory)),
     }

@@ -39,8 +39,8 @@ impl ProcessIdentity {
     /// others exit, and a thread that is blocked on disk I/O keeps the process's files open.
     pub fn is_alive(&self) -> bool {
         stat(self.pid).is_some_and(|stat| {
-            let ended = matches!(stat.state, 'Z' | 'X') && stat.threads <= 1;
-            !ended && stat.start_ticks == self.start_ticks && self.boot == boot_number()
+            let has_exited = matches!(stat.state, 'Z' | 'X') && stat.threads <= 1;
+            !has_exited && stat.start_ticks == self.start_ticks && self.boot == boot_number()
         })
     }
 }

@@ -27,12 +27,12 @@ unsafe extern "C" fn unmap(object: *mut dl_phdr_info, _: size_t, _: *mut c_void)
         .iter()
         .filter(|segment| segment.p_type == libc::PT_LOAD && segment.p_flags & libc::PF_W == 0);
     for segment in read_only {
-        let begin = (base + segment.p_vaddr) / page * page;
+        let start = (base + segment.p_vaddr) / page * page;
         let end = (base + segment.p_vaddr + segment.p_memsz) / page * page;
-        let address = std::ptr::with_exposed_provenance_mut(begin as usize);
+        let address = std::ptr::with_exposed_provenance_mut(start as usize);
         // SAFETY: these pages are file-backed and unmodified, so the next access reloads the same contents. A failed
         // call has no effect.
-        unsafe { libc::madvise(address, (end - begin) as usize, libc::MADV_DONTNEED) };
+        unsafe { libc::madvise(address, (end - start) as usize, libc::MADV_DONTNEED) };
     }
     0
 }
@@ -51,11 +51,11 @@ mod tests {
 
     #[test]
     fn releasing_code_pages_reduces_rss() {
-        let words = std::hint::black_box("constants are in the program's file, too");
+        let text = std::hint::black_box("constants are in the program's file, too");
         let before = mapped_kib();
         release_code_pages();
         let after = mapped_kib();
         assert!(after < before, "{before} KiB before, {after} KiB after");
-        assert_eq!(words.split(' ').count(), 7);
+        assert_eq!(text.split(' ').count(), 7);
     }
 }

@@ -51,7 +51,7 @@ pub struct ContainerExit {
 /// A container whose entrypoint has started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Started {
-    /// PID in the host's PID namespace.
+    /// PID of the container's init process in the host's PID namespace.
     pub pid: u32,
     pub started_at: Timestamp,
 }

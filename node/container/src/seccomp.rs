@@ -113,10 +113,10 @@ const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 /// Returns the OCI `linux.seccomp` section for a container with the given capabilities, or `None` if it is unconfined.
 pub(crate) fn filter(
-    wanted: &Seccomp,
+    profile: &Seccomp,
     capabilities: &[String],
 ) -> Result<Option<Value>, ContainerError> {
-    match wanted {
+    match profile {
         Seccomp::Unconfined => Ok(None),
         Seccomp::RuntimeDefault => Ok(Some(runtime_default(capabilities))),
         Seccomp::Localhost(path) => load_localhost_profile(path).map(Some),
@@ -138,11 +138,11 @@ fn runtime_default(capabilities: &[String]) -> Value {
         .collect();
     denied.sort_unstable();
     denied.dedup();
-    let may_make_namespaces = has("CAP_SYS_ADMIN");
+    let may_create_namespaces = has("CAP_SYS_ADMIN");
     // These syscalls are allowed depending on their arguments. `clone3` passes its arguments in memory, which seccomp
     // cannot inspect.
     let mut conditional = vec!["personality", "socket"];
-    if !may_make_namespaces {
+    if !may_create_namespaces {
         conditional.extend(["clone", "clone3"]);
     }
     let (names, native) = architectures();
@@ -164,7 +164,7 @@ fn runtime_default(capabilities: &[String]) -> Value {
         allow("socket", "SCMP_CMP_GT", vsock, 0),
     ];
     rules.extend(PERSONALITIES.map(|value| allow("personality", "SCMP_CMP_EQ", value, 0)));
-    if !may_make_namespaces {
+    if !may_create_namespaces {
         rules.push(swap_mask_operands(allow(
             "clone",
             "SCMP_CMP_MASKED_EQ",

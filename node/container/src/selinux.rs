@@ -35,12 +35,12 @@ pub(crate) fn set_exec_label(label: &str) -> io::Result<()> {
 /// with the IPC namespace, so it does not accept mount options.
 pub(crate) fn label_mqueue(spec: &ContainerSpec, pid: i32) -> Result<(), ContainerError> {
     let mut volumes = spec.mounts.iter();
-    let is_own = spec.namespaces.ipc.is_some()
+    let is_pod_mqueue = spec.namespaces.ipc.is_some()
         && !volumes.any(|mount| Path::new(MQUEUE_PATH).starts_with(&mount.destination));
-    let Some(label) = spec.selinux.queues.as_ref().filter(|_| is_own) else {
+    let Some(label) = spec.selinux.queues.as_ref().filter(|_| is_pod_mqueue) else {
         return Ok(());
     };
-    let label_them = || -> io::Result<()> {
+    let apply_label = || -> io::Result<()> {
         let root = directory(&format!("/proc/{pid}/root"))?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let queues = rustix::fs::openat2(
@@ -60,7 +60,7 @@ pub(crate) fn label_mqueue(spec: &ContainerSpec, pid: i32) -> Result<(), Contain
         }
         Ok(())
     };
-    label_them().map_err(|e| ContainerError::io("label", Path::new(MQUEUE_PATH), e))
+    apply_label().map_err(|e| ContainerError::io("label", Path::new(MQUEUE_PATH), e))
 }
 
 fn directory(path: &str) -> rustix::io::Result<OwnedFd> {

@@ -219,7 +219,7 @@ impl Hook {
 pub struct Device {
     pub host_path: PathBuf,
     pub container_path: PathBuf,
-    /// Any of `r`, `w`, `m`.
+    /// Cgroup device permissions: any combination of `r` (read), `w` (write) and `m` (mknod).
     pub permissions: String,
 }
 

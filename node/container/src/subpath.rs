@@ -194,7 +194,7 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let volume = tempfile::tempdir().expect("directory");
         std::fs::create_dir(volume.path().join("old")).expect("directory");
-        let old = std::fs::metadata(volume.path().join("old")).expect("there");
+        let old = std::fs::metadata(volume.path().join("old")).expect("metadata");
         // Any common umask would clear some bits of 0777.
         resolve(
             volume.path(),
@@ -204,7 +204,7 @@ mod tests {
         )
         .expect("resolve");
         let mode = |path: &str| {
-            let found = std::fs::metadata(volume.path().join(path)).expect("there");
+            let found = std::fs::metadata(volume.path().join(path)).expect("metadata");
             found.permissions().mode() & 0o7777
         };
         assert_eq!(mode("old"), old.permissions().mode() & 0o7777);

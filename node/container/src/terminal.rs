@@ -41,11 +41,11 @@ pub(crate) struct PtyStream {
 
 impl PtyStream {
     pub fn new(master: &Arc<OwnedFd>) -> io::Result<Self> {
-        let own = master.try_clone()?;
-        set_nonblocking(own.as_raw_fd())?;
+        let duplicate = master.try_clone()?;
+        set_nonblocking(duplicate.as_raw_fd())?;
         Ok(PtyStream {
             // SAFETY: an `OwnedFd` keeps the same descriptor open for its lifetime.
-            master: unsafe { AsyncFd::register(own)? },
+            master: unsafe { AsyncFd::register(duplicate)? },
         })
     }
 }

@@ -18,8 +18,8 @@ use crate::state::{
 
 /// Exit code reported if the container's real exit status was lost.
 pub(crate) const LOST_EXIT_CODE: i32 = 255;
-/// Interval for polling a starting shim. It writes `shim.json` within milliseconds, but only notifies the agent that
-/// spawned it.
+/// Interval for polling a starting shim that a previous agent spawned. The shim writes `shim.json` within milliseconds,
+/// but notifies only the agent that spawned it.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(crate) enum ShimProcess {

@@ -48,18 +48,18 @@ pub(crate) fn import(
     archive: &Path,
     name: Option<&Reference>,
 ) -> Result<Vec<Imported>, ImageError> {
-    let opened = ExtractedArchive::new(store, archive)?;
+    let extracted = ExtractedArchive::new(store, archive)?;
     // Many archives contain both formats. Prefer the OCI index, which has more information, unless it lacks image
     // names.
-    let docker = opened.document("manifest.json")?;
-    if let Some(bytes) = opened.document("index.json")?
-        && (docker.is_none() || opened.all_entries_named(&bytes)?)
+    let docker = extracted.document("manifest.json")?;
+    if let Some(bytes) = extracted.document("index.json")?
+        && (docker.is_none() || extracted.all_entries_named(&bytes)?)
     {
-        return opened.layout(&bytes, name);
+        return extracted.layout(&bytes, name);
     }
     match docker {
-        Some(bytes) => opened.docker(&bytes, name),
-        None => Err(opened.invalid("the archive contains neither manifest.json nor index.json")),
+        Some(bytes) => extracted.docker(&bytes, name),
+        None => Err(extracted.invalid("the archive contains neither manifest.json nor index.json")),
     }
 }
 
@@ -89,14 +89,14 @@ impl<'a> ExtractedArchive<'a> {
         let file = File::open(archive).map_err(|e| ImageError::io("open", archive, e))?;
         let root = store.layers.temporary("archive");
         fs::create_dir_all(&root).map_err(|e| ImageError::io("create", &root, e))?;
-        let opened = ExtractedArchive {
+        let extracted = ExtractedArchive {
             store,
             root,
             display_name: archive.display().to_string(),
         };
         let plain = decompress(file).map_err(|e| ImageError::io("read", archive, e))?;
-        unpack::unpack(plain, &opened.root, "archive")?;
-        Ok(opened)
+        unpack::unpack(plain, &extracted.root, "archive")?;
+        Ok(extracted)
     }
 
     fn invalid(&self, cause: impl std::fmt::Display) -> ImageError {
@@ -153,7 +153,7 @@ impl<'a> ExtractedArchive<'a> {
     fn unpack_layer(&self, name: &str, diff_id: &str) -> Result<(), ImageError> {
         let layers = &self.store.layers;
         let lock = layers.lock_for(diff_id);
-        let _held = lock.blocking_lock();
+        let _guard = lock.blocking_lock();
         if layers.size_bytes(diff_id).is_none() {
             layers.unpack(self.file(name)?, diff_id)?;
         }
@@ -182,9 +182,9 @@ impl<'a> ExtractedArchive<'a> {
                 .put(&manifest::write(config, &stored), &temporary)
                 .map(Some);
         };
-        let named = manifest::read(manifest, &self.display_name)?.layers;
-        for (stored, named) in stored.iter().zip(&named) {
-            digest::compare("layer blob", &stored.digest, &named.digest)?;
+        let declared = manifest::read(manifest, &self.display_name)?.layers;
+        for (stored, declared) in stored.iter().zip(&declared) {
+            digest::compare("layer blob", &stored.digest, &declared.digest)?;
         }
         blobs.put(manifest, &temporary).map(Some)
     }
@@ -230,12 +230,14 @@ impl<'a> ExtractedArchive<'a> {
         for entry in &list {
             let manifest_bytes = self.manifest(entry)?;
             let manifest = manifest::read(&manifest_bytes, &self.display_name)?;
-            let own = annotated_name(entry)
+            let archive_names = annotated_name(entry)
                 .map(|text| Reference::parse(text))
                 .transpose()?;
             // This entry is an additional name for an image that was already imported.
-            if let Some(same) = images.iter_mut().find(|it| it.id == manifest.config.digest) {
-                same.names.extend(own.filter(|_| name.is_none()));
+            if let Some(existing) = images.iter_mut().find(|it| it.id == manifest.config.digest) {
+                existing
+                    .names
+                    .extend(archive_names.filter(|_| name.is_none()));
                 continue;
             }
             let config_bytes = self.read(&self.blob(&manifest.config))?;
@@ -248,7 +250,7 @@ impl<'a> ExtractedArchive<'a> {
             images.push(Imported {
                 manifest: self.store_blobs(&config_bytes, &files, Some(&manifest_bytes))?,
                 id: manifest.config.digest.clone(),
-                names: self.names(own.into_iter().collect(), name, distinct.len())?,
+                names: self.names(archive_names.into_iter().collect(), name, distinct.len())?,
                 config,
             });
         }
@@ -271,19 +273,19 @@ impl<'a> ExtractedArchive<'a> {
     /// Returns the requested name, or else the names recorded in the archive.
     fn names(
         &self,
-        own: Vec<Reference>,
-        wanted: Option<&Reference>,
+        archive_names: Vec<Reference>,
+        requested_name: Option<&Reference>,
         images: usize,
     ) -> Result<Vec<Reference>, ImageError> {
-        match wanted {
+        match requested_name {
             Some(_) if images > 1 => Err(self.invalid(format!(
                 "the archive contains {images} images, so a single name cannot be applied"
             ))),
-            Some(wanted) => Ok(vec![wanted.clone()]),
-            None if own.is_empty() => {
+            Some(requested_name) => Ok(vec![requested_name.clone()]),
+            None if archive_names.is_empty() => {
                 Err(self.invalid("the archive does not name the image; specify a name"))
             }
-            None => Ok(own),
+            None => Ok(archive_names),
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::manifest::Descriptor;
 /// Maximum size of a manifest or image config, far above any real one.
 const MAX_DOCUMENT_BYTES: u64 = 8 * 1024 * 1024;
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
-/// Gzip compression level. Higher levels take twice as long for a gain of a few percent.
+/// Gzip compression level. Higher levels take twice as long and make layers only a few percent smaller.
 pub(crate) const GZIP_LEVEL: u32 = 4;
 
 pub(crate) struct Blobs {
@@ -72,14 +72,14 @@ impl Blobs {
     pub fn store_layer(
         &self,
         layer: File,
-        pack: bool,
+        compress: bool,
         temporary: &Path,
     ) -> Result<Descriptor, ImageError> {
         let failed = |e: io::Error| ImageError::io("write", temporary, e);
         let mut layer = BufReader::new(layer);
         let suffix = compression_suffix(layer.fill_buf().map_err(failed)?);
         let mut target = Hashing::new(BufWriter::new(File::create(temporary).map_err(failed)?));
-        if pack && suffix.is_empty() {
+        if compress && suffix.is_empty() {
             let mut packed = GzEncoder::new(target, Compression::new(GZIP_LEVEL));
             io::copy(&mut layer, &mut packed).map_err(failed)?;
             target = packed.finish().map_err(failed)?;
@@ -133,8 +133,8 @@ impl Blobs {
         Ok(freed)
     }
 
-    /// Takes the shared store lock. It is held while adding an image, so that its blobs are not pruned before it is
-    /// named.
+    /// Takes the shared store lock. It is held while adding an image, so that its blobs are not pruned before the image
+    /// is tagged.
     pub fn lock_shared(&self) -> Result<File, ImageError> {
         self.lock(FlockOperation::LockShared)
     }
@@ -147,10 +147,10 @@ impl Blobs {
             })
     }
 
-    fn lock(&self, how: FlockOperation) -> Result<File, ImageError> {
+    fn lock(&self, operation: FlockOperation) -> Result<File, ImageError> {
         let handle = File::open(&self.root).map_err(|e| ImageError::io("open", &self.root, e))?;
         loop {
-            match flock(&handle, how) {
+            match flock(&handle, operation) {
                 Err(rustix::io::Errno::INTR) => {}
                 result => {
                     return result

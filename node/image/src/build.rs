@@ -137,7 +137,7 @@ struct Builder<'a> {
     executor: &'a dyn BuildExecutor,
     escape: char,
     context: Root,
-    ignored: Arc<IgnoreRules>,
+    ignore_rules: Arc<IgnoreRules>,
     stages: Vec<Stage<'a>>,
     /// Values of the predefined `ARG`s and of those before the first `FROM`.
     globals: BTreeMap<String, String>,
@@ -175,7 +175,7 @@ impl ImageStore {
                     reference => Ok(key(&reference)),
                 })
                 .collect::<Result<Vec<_>, _>>()?;
-            let _held = blobs.lock_shared()?;
+            let _store_lock = blobs.lock_shared()?;
             let context = context(&options.context)?;
             let (dockerfile_path, bytes) = dockerfile(&context, options.dockerfile.as_deref())?;
             let display_path = dockerfile_path
@@ -188,7 +188,7 @@ impl ImageStore {
                 message: it.message,
             };
             let parsed = dockerfile::parse(&bytes).map_err(line_error)?;
-            let ignored = ignored(&context, &dockerfile_path)?;
+            let ignored = load_ignore_rules(&context, &dockerfile_path)?;
             let mut builder = Builder {
                 store: self,
                 blobs,
@@ -196,7 +196,7 @@ impl ImageStore {
                 executor,
                 escape: parsed.escape,
                 context: Root::context(context),
-                ignored: Arc::new(ignored),
+                ignore_rules: Arc::new(ignored),
                 stages: stages(&parsed.instructions),
                 globals: platform_args(),
                 used_args: BTreeSet::new(),
@@ -259,11 +259,14 @@ fn context(directory: &Path) -> Result<PathBuf, BuildError> {
 }
 
 /// Locates the Dockerfile and returns its path and contents.
-fn dockerfile(context: &Path, given: Option<&Path>) -> Result<(PathBuf, Vec<u8>), BuildError> {
+fn dockerfile(
+    context: &Path,
+    explicit_path: Option<&Path>,
+) -> Result<(PathBuf, Vec<u8>), BuildError> {
     let read = |path: &Path| {
         fs::read(path).map_err(|e| BuildError::Context(format!("{}: {e}", path.display())))
     };
-    if let Some(path) = given {
+    if let Some(path) = explicit_path {
         // Try the path as given, then relative to the build context.
         let inside = context.join(path);
         let path = match path.exists() {
@@ -298,7 +301,7 @@ fn dockerfile(context: &Path, given: Option<&Path>) -> Result<(PathBuf, Vec<u8>)
 }
 
 /// Loads `<Dockerfile name>.dockerignore` next to the Dockerfile, or else `.dockerignore` in the build context.
-fn ignored(context: &Path, dockerfile: &Path) -> Result<IgnoreRules, BuildError> {
+fn load_ignore_rules(context: &Path, dockerfile: &Path) -> Result<IgnoreRules, BuildError> {
     let mut sibling = dockerfile.as_os_str().to_owned();
     sibling.push(".dockerignore");
     for path in [PathBuf::from(sibling), context.join(".dockerignore")] {
@@ -378,19 +381,23 @@ impl<'a> Builder<'a> {
         }
         let target = match &self.options.target {
             None => self.stages.len() - 1,
-            Some(wanted) => self.find_stage(wanted, self.stages.len()).ok_or_else(|| {
-                let names: Vec<&str> = self.stages.iter().filter_map(|it| it.name).collect();
-                DockerfileError {
-                    line: 1,
-                    message: format!(
-                        "build stage {wanted:?} not found; named stages: {}",
-                        match names.is_empty() {
-                            true => "none".to_owned(),
-                            false => names.join(", "),
+            Some(stage_name) => {
+                self.find_stage(stage_name, self.stages.len())
+                    .ok_or_else(|| {
+                        let names: Vec<&str> =
+                            self.stages.iter().filter_map(|it| it.name).collect();
+                        DockerfileError {
+                            line: 1,
+                            message: format!(
+                                "build stage {stage_name:?} not found; named stages: {}",
+                                match names.is_empty() {
+                                    true => "none".to_owned(),
+                                    false => names.join(", "),
+                                }
+                            ),
                         }
-                    ),
-                }
-            })?,
+                    })?
+            }
         };
         let needed = self.required_stages(target);
         let steps = needed
@@ -404,15 +411,15 @@ impl<'a> Builder<'a> {
             let base = self.base(number).await.map_err(|it| at(from, it))?;
             self.executor
                 .on_progress(Progress::StepFinished { cached: false });
-            let mut work = stage::StageBuilder::new(base);
+            let mut stage_builder = stage::StageBuilder::new(base);
             for instruction in rest {
                 self.report_step(&mut step, steps, instruction);
-                let found = work.execute(self, number, instruction).await;
+                let found = stage_builder.execute(self, number, instruction).await;
                 let found = found.map_err(|it| at(instruction, it))?;
                 self.executor
                     .on_progress(Progress::StepFinished { cached: found });
             }
-            self.built.insert(number, work.draft);
+            self.built.insert(number, stage_builder.draft);
         }
         // The target is the last stage that was built.
         self.built.remove(&target).ok_or_else(|| DockerfileError {
@@ -454,21 +461,21 @@ impl<'a> Builder<'a> {
     /// Finds a stage by name or index among the first `before` stages.
     fn find_stage(&self, word: &str, before: usize) -> Option<usize> {
         let stages = &self.stages[..before];
-        let wanted = word.to_lowercase();
-        let named = stages
+        let stage_name = word.to_lowercase();
+        let by_name = stages
             .iter()
-            .rposition(|it| it.name == Some(wanted.as_str()));
-        named.or_else(|| word.parse().ok().filter(|number| *number < before))
+            .rposition(|it| it.name == Some(stage_name.as_str()));
+        by_name.or_else(|| word.parse().ok().filter(|number| *number < before))
     }
 
     /// Returns the stage that stage `number` is based on, if any.
     fn base_stage(&self, number: usize) -> Option<usize> {
         let image = self.expand(self.stages[number].image, &self.globals).ok()?;
-        let wanted = image.to_lowercase();
+        let stage_name = image.to_lowercase();
         let stages = &self.stages[..number];
         stages
             .iter()
-            .rposition(|it| it.name == Some(wanted.as_str()))
+            .rposition(|it| it.name == Some(stage_name.as_str()))
     }
 
     /// Returns the target stage and all stages that it depends on, in file order.
@@ -509,10 +516,10 @@ impl<'a> Builder<'a> {
         } = &stage.from.kind
         {
             let platform = self.expand(platform, &self.globals)?;
-            let own = &self.globals["BUILDPLATFORM"];
-            if platform != *own && !platform.is_empty() {
+            let host_platform = &self.globals["BUILDPLATFORM"];
+            if platform != *host_platform && !platform.is_empty() {
                 return Err(format!(
-                    "cannot build for platform {platform}: the host platform is {own}"
+                    "cannot build for platform {platform}: the host platform is {host_platform}"
                 ));
             }
         }
@@ -525,9 +532,9 @@ impl<'a> Builder<'a> {
     /// Returns a base image or `COPY --from` image, pulling it if it is not in the store.
     async fn image(&self, name: &str) -> Result<Draft, String> {
         let to_message = |e: ImageError| e.to_string();
-        let here = self.store.get(name).map_err(to_message)?;
-        let whole = |image: Image| self.layers_of(&image).ok().flatten();
-        if let Some((config, layers)) = here.and_then(whole) {
+        let local_image = self.store.get(name).map_err(to_message)?;
+        let complete_layers = |image: Image| self.layers_of(&image).ok().flatten();
+        if let Some((config, layers)) = local_image.and_then(complete_layers) {
             return Draft::from_base(&config, layers);
         }
         self.executor.on_progress(Progress::Pulling { image: name });

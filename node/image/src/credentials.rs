@@ -202,7 +202,7 @@ mod tests {
     fn invalid_secret_error_names_the_entry() {
         let error = PullSecrets::none()
             .add_docker_config_json(br#"{"auths":{"reg.io":{"auth":"%%"}}}"#)
-            .expect_err("accepted");
+            .expect_err("invalid secret must be rejected");
         assert!(error.to_string().contains("reg.io"), "{error}");
         assert!(
             PullSecrets::none()

@@ -12,16 +12,16 @@ pub(crate) fn of(bytes: &[u8]) -> String {
 }
 
 /// Verifies that `bytes` has the `expected` digest.
-pub(crate) fn verify(what: &str, bytes: &[u8], expected: &str) -> Result<(), ImageError> {
-    compare(what, &of(bytes), expected)
+pub(crate) fn verify(description: &str, bytes: &[u8], expected: &str) -> Result<(), ImageError> {
+    compare(description, &of(bytes), expected)
 }
 
-pub(crate) fn compare(what: &str, actual: &str, expected: &str) -> Result<(), ImageError> {
+pub(crate) fn compare(description: &str, actual: &str, expected: &str) -> Result<(), ImageError> {
     if actual == expected {
         Ok(())
     } else {
         Err(ImageError::Digest {
-            what: what.to_string(),
+            what: description.to_string(),
             expected: expected.to_string(),
             actual: actual.to_string(),
         })

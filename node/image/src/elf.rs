@@ -120,7 +120,7 @@ fn headers(bytes: &[u8]) -> Option<Headers> {
     })?;
     let strings = loaded.offset.checked_add(strings - loaded.address)?;
     let text = |offset: u64| text_at(bytes, usize::try_from(strings.checked_add(offset)?).ok()?);
-    let of = |wanted: u64| entries.iter().filter(move |(tag, _)| *tag == wanted);
+    let of = |expected_tag: u64| entries.iter().filter(move |(tag, _)| *tag == expected_tag);
     for (_, offset) in of(TAG_NEEDED) {
         found.needed.push(text(*offset)?);
     }
@@ -243,7 +243,7 @@ fn candidates(
         .parent()
         .map(|p| p.display().to_string())
         .unwrap_or_default();
-    let own = headers.paths.iter().map(|path| {
+    let own_paths = headers.paths.iter().map(|path| {
         let path = path
             .replace("${ORIGIN}", &origin)
             .replace("$ORIGIN", &origin);
@@ -253,7 +253,7 @@ fn candidates(
     let default = DEFAULT_DIRECTORIES
         .iter()
         .map(|directory| Path::new(directory).join(name));
-    own.chain(cached).chain(default).collect()
+    own_paths.chain(cached).chain(default).collect()
 }
 
 #[cfg(test)]
@@ -263,9 +263,9 @@ mod tests {
     #[test]
     fn closure_includes_interpreter_and_libraries() {
         // Use the test binary itself, which is known to run on this host.
-        let own = std::env::current_exe().unwrap();
-        let (bytes, needed) = dependency_closure(&own).unwrap();
-        assert_eq!(bytes, fs::read(&own).unwrap());
+        let test_binary = std::env::current_exe().unwrap();
+        let (bytes, needed) = dependency_closure(&test_binary).unwrap();
+        assert_eq!(bytes, fs::read(&test_binary).unwrap());
         let names: Vec<String> = needed.iter().map(|one| file_name(&one.path)).collect();
         assert!(
             names.iter().any(|name| name.starts_with("ld-")),
@@ -284,12 +284,12 @@ mod tests {
         let error = dependency_closure(Path::new("/etc/passwd")).unwrap_err();
         assert!(error.to_string().contains("/etc/passwd"), "{error}");
         assert!(dependency_closure(Path::new("/nowhere/at/all")).is_err());
-        let whole = fs::read(std::env::current_exe().unwrap()).unwrap();
+        let binary = fs::read(std::env::current_exe().unwrap()).unwrap();
         for length in 0..200 {
-            let _ = headers(&whole[..length]);
+            let _ = headers(&binary[..length]);
         }
         for at in 0..64 {
-            let mut damaged = whole[..4096].to_vec();
+            let mut damaged = binary[..4096].to_vec();
             damaged[at] ^= 0xff;
             let _ = headers(&damaged);
         }

@@ -147,13 +147,13 @@ pub(crate) fn select_platform(
     list: &[Descriptor],
     reference: &str,
 ) -> Result<Descriptor, ImageError> {
-    let wanted = architecture();
+    let host_architecture = architecture();
     let mut matching: Vec<&Descriptor> = list
         .iter()
         .filter(|d| {
             d.platform
                 .as_ref()
-                .is_some_and(|p| p.os == "linux" && p.architecture == wanted)
+                .is_some_and(|p| p.os == "linux" && p.architecture == host_architecture)
         })
         .collect();
     // Prefer the baseline variant, which every CPU of the architecture can run.
@@ -182,7 +182,7 @@ pub(crate) fn select_platform(
     available.dedup();
     Err(ImageError::NoPlatform {
         reference: reference.to_string(),
-        platform: format!("linux/{wanted}"),
+        platform: format!("linux/{host_architecture}"),
         available: if available.is_empty() {
             "none".to_string()
         } else {
@@ -241,7 +241,9 @@ mod tests {
                 "unsupported digest",
             ),
         ] {
-            let error = parse(text.as_bytes(), "x").expect_err("parsed").to_string();
+            let error = parse(text.as_bytes(), "x")
+                .expect_err("parsing should fail")
+                .to_string();
             assert!(error.contains(words), "{error}");
         }
     }

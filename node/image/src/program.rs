@@ -144,14 +144,14 @@ impl ProgramLayer {
             .append_data(&mut temporary, "tmp/", std::io::empty())
             .map_err(failed)?;
         let tar = archive.into_inner().map_err(failed)?;
-        let shown: Vec<String> = directories
+        let library_directories: Vec<String> = directories
             .iter()
             .filter(|directory| directory.as_path() != Path::new("/"))
             .map(|directory| directory.display().to_string())
             .collect();
         Ok(ProgramLayer {
             tar,
-            library_path: shown.join(":"),
+            library_path: library_directories.join(":"),
         })
     }
 }

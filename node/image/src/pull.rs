@@ -19,7 +19,8 @@ use crate::registries::{Endpoint, Registries};
 use crate::registry::{RegistryError, RegistryErrorKind, Session};
 use crate::store::{Image, Inner};
 
-/// Maximum concurrent layer downloads per pull, as in other runtimes. More would only split the bandwidth.
+/// Maximum concurrent layer downloads per pull, as in other container runtimes. More downloads would only share the
+/// same bandwidth.
 const MAX_CONCURRENT_DOWNLOADS: usize = 3;
 /// Maximum size of an image config. Real ones are tens of kilobytes.
 const MAX_CONFIG_BYTES: u64 = 8 * 1024 * 1024;
@@ -32,7 +33,8 @@ pub struct PullProgress {
 }
 
 impl PullProgress {
-    /// Returns the compressed layer bytes that are done and in total. Both are 0 until the manifest has been fetched.
+    /// Returns the downloaded and the total size of the compressed layers, in bytes. Both are 0 until the manifest has
+    /// been fetched.
     pub fn bytes(&self) -> (u64, u64) {
         (
             self.done.load(Ordering::Relaxed),
@@ -160,9 +162,13 @@ async fn read(
     reference: &Reference,
 ) -> Result<RemoteImage, ImageError> {
     let name = reference.to_string();
-    let top = digest::of(&bytes);
-    if let Some(wanted) = &reference.digest {
-        digest::compare(&format!("manifest of {name}"), &top, wanted)?;
+    let top_level_digest = digest::of(&bytes);
+    if let Some(expected_digest) = &reference.digest {
+        digest::compare(
+            &format!("manifest of {name}"),
+            &top_level_digest,
+            expected_digest,
+        )?;
     }
     let failed = |e: RegistryError| pull_error(reference, &[e]);
     let (manifest, manifest_bytes) = match manifest::parse(&bytes, &name)? {
@@ -181,7 +187,7 @@ async fn read(
     let config = parse_config(&config_bytes, &manifest, &name)?;
     Ok(RemoteImage {
         session,
-        digest: top,
+        digest: top_level_digest,
         manifest,
         manifest_bytes,
         config,
@@ -306,9 +312,9 @@ async fn fetch_layer(
     progress: &PullProgress,
 ) -> Result<(), ImageError> {
     let layers = &store.layers;
-    let held = layers.lock_for(diff_id).lock_owned().await;
-    let is_kept = |blobs: &Blobs| blobs.has(&descriptor.digest);
-    if layers.size_bytes(diff_id).is_some() && store.blobs.as_ref().is_none_or(is_kept) {
+    let layer_lock = layers.lock_for(diff_id).lock_owned().await;
+    let has_blob = |blobs: &Blobs| blobs.has(&descriptor.digest);
+    if layers.size_bytes(diff_id).is_some() && store.blobs.as_ref().is_none_or(has_blob) {
         progress.advance(descriptor.size);
         return Ok(());
     }
@@ -322,7 +328,7 @@ async fn fetch_layer(
     let reference = reference.to_string();
     tokio::task::spawn_blocking(move || {
         // Move the lock into the blocking task, which keeps running if the pull is cancelled.
-        let _held = held;
+        let _layer_lock = layer_lock;
         if store.layers.size_bytes(&diff_id).is_none() {
             let file = File::open(&blob.0).map_err(|e| ImageError::io("open", &blob.0, e))?;
             store.layers.unpack(file, &diff_id)?;

@@ -102,8 +102,8 @@ impl ImageStore {
 /// Returns the manifest's `mediaType`. Older tools omit it, in which case the OCI type is assumed.
 fn manifest_type(bytes: &[u8]) -> String {
     let document: serde_json::Value = serde_json::from_slice(bytes).unwrap_or_default();
-    let own = document["mediaType"].as_str();
-    own.unwrap_or(MANIFEST_TYPE).to_owned()
+    let declared_type = document["mediaType"].as_str();
+    declared_type.unwrap_or(MANIFEST_TYPE).to_owned()
 }
 
 impl Session {
@@ -117,16 +117,16 @@ impl Session {
             StatusCode::NOT_FOUND => {}
             _ => return Err(self.response_error(head_response).await),
         }
-        let begin = self.url("blobs", "uploads/")?;
-        let begun = self
-            .send_authenticated(|client| client.post(begin.clone()).header(CONTENT_LENGTH, 0))
+        let start_url = self.url("blobs", "uploads/")?;
+        let start_response = self
+            .send_authenticated(|client| client.post(start_url.clone()).header(CONTENT_LENGTH, 0))
             .await?;
-        let begun = self.require_success(begun).await?;
-        let location = begun
+        let start_response = self.require_success(start_response).await?;
+        let location = start_response
             .headers()
             .get(LOCATION)
             .and_then(|it| it.to_str().ok());
-        let location = location.and_then(|it| begin.join(it).ok());
+        let location = location.and_then(|it| start_url.join(it).ok());
         let mut location: Url = location.ok_or_else(|| {
             self.other("the registry did not return an upload location".to_string())
         })?;
@@ -187,8 +187,8 @@ impl FileBody {
             None => std::fs::File::open(&self.path)?,
         };
         let mut chunk = Vec::new();
-        let wanted = self.remaining.min(CHUNK_BYTES as u64);
-        file.by_ref().take(wanted).read_to_end(&mut chunk)?;
+        let chunk_size = self.remaining.min(CHUNK_BYTES as u64);
+        file.by_ref().take(chunk_size).read_to_end(&mut chunk)?;
         if chunk.is_empty() {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
         }

@@ -171,14 +171,14 @@ impl Registries {
                 });
             }
         }
-        let own = match registry {
+        let registry_host = match registry {
             "docker.io" => "registry-1.docker.io",
             other => other,
         };
-        if !list.iter().any(|e| e.host == own) {
+        if !list.iter().any(|e| e.host == registry_host) {
             let mut push = |scheme: &str, fallback: bool| {
                 list.push(Endpoint {
-                    url: format!("{scheme}://{own}/v2"),
+                    url: format!("{scheme}://{registry_host}/v2"),
                     host: registry.to_string(),
                     repository: repository.to_string(),
                     fallback,
@@ -354,7 +354,9 @@ configs:
             ("configs: {a: {tls: {ca_file: /nowhere}}}", "/nowhere"),
             ("configs: {a: {tls: {cert_file: /c}}}", "key_file"),
         ] {
-            let error = parse(text).expect_err("accepted").to_string();
+            let error = parse(text)
+                .expect_err("invalid config must be rejected")
+                .to_string();
             assert!(error.contains(word), "{error}");
         }
         assert!(parse("").is_ok());

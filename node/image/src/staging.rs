@@ -89,16 +89,18 @@ mod tests {
     #[test]
     fn locked_directory_is_not_abandoned() {
         let parent = tempfile::tempdir().expect("directory");
-        let own = StagingDir::new(parent.path()).expect("made");
-        fs::write(own.path().join("file"), "x").expect("write");
+        let staging =
+            StagingDir::new(parent.path()).expect("failed to create the staging directory");
+        fs::write(staging.path().join("file"), "x").expect("write");
         fs::create_dir(parent.path().join("1-0")).expect("directory");
         fs::write(parent.path().join("blob-1-0"), "x").expect("write");
-        let left = StagingDir::abandoned(parent.path()).expect("looked");
-        assert_eq!(left.len(), 1);
-        assert_eq!(left[0].path(), parent.path().join("1-0"));
-        drop(left);
+        let abandoned =
+            StagingDir::abandoned(parent.path()).expect("failed to list abandoned directories");
+        assert_eq!(abandoned.len(), 1);
+        assert_eq!(abandoned[0].path(), parent.path().join("1-0"));
+        drop(abandoned);
         assert_eq!(fs::read_dir(parent.path()).expect("list").count(), 1);
-        drop(own);
+        drop(staging);
         assert_eq!(fs::read_dir(parent.path()).expect("list").count(), 0);
     }
 }

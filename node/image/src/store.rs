@@ -81,11 +81,11 @@ impl ImageStore {
         retain_blobs: bool,
     ) -> Result<Self, ImageError> {
         let unfinished = root.join(TEMPORARY_DIR);
-        let own = StagingDir::abandoned(&unfinished)
+        let staging = StagingDir::abandoned(&unfinished)
             .map(drop)
             .and_then(|()| StagingDir::new(&unfinished))
             .map_err(|e| ImageError::io("prepare", &unfinished, e))?;
-        let layers = Layers::open(root.join("layers"), own)?;
+        let layers = Layers::open(root.join("layers"), staging)?;
         let blobs = retain_blobs
             .then(|| Blobs::open(root.join("blobs")))
             .transpose()?;
@@ -132,7 +132,7 @@ impl ImageStore {
     ) -> BoxFuture<'a, Result<Image, ImageError>> {
         Box::pin(async move {
             let parsed = Reference::parse(reference)?;
-            let _held = self
+            let _guard = self
                 .inner
                 .blobs
                 .as_ref()
@@ -156,7 +156,8 @@ impl ImageStore {
         secrets: &PullSecrets,
         progress: &PullProgress,
     ) -> Result<Image, ImageError> {
-        // A store that retains blobs may lack some for an image that it has, so never treat that image as up to date.
+        // A store that retains blobs may have an image but lack some of its blobs, so never treat the local image as up
+        // to date.
         let local = self
             .get(&key(parsed))?
             .filter(|_| self.inner.blobs.is_none());
@@ -217,12 +218,12 @@ impl ImageStore {
                 manifest: None,
             };
             let _pin = self.inner.layers.pin(&record.layers);
-            let held = self.inner.layers.lock_for(&diff_id).lock_owned().await;
+            let layer_lock = self.inner.layers.lock_for(&diff_id).lock_owned().await;
             if self.inner.layers.size_bytes(&diff_id).is_none() {
                 let layers = self.inner.layers.clone();
                 let archive = layer_tar.to_vec();
                 blocking(reference, move || {
-                    let _held = held;
+                    let _guard = layer_lock;
                     layers.unpack(archive.as_slice(), &diff_id).map(drop)
                 })
                 .await?;
@@ -239,7 +240,7 @@ impl ImageStore {
         name: Option<&'a str>,
     ) -> BoxFuture<'a, Result<Vec<Image>, ImageError>> {
         Box::pin(async move {
-            let _held = self
+            let _guard = self
                 .inner
                 .blobs
                 .as_ref()
@@ -248,9 +249,9 @@ impl ImageStore {
             let inner = self.inner.clone();
             let path = archive.to_path_buf();
             let display_name = archive.display().to_string();
-            let wanted = name.map(Reference::parse).transpose()?;
+            let requested_name = name.map(Reference::parse).transpose()?;
             let imported = blocking(&display_name, move || {
-                archive::import(&inner, &path, wanted.as_ref())
+                archive::import(&inner, &path, requested_name.as_ref())
             })
             .await?;
             let mut images = Vec::new();
@@ -414,14 +415,14 @@ impl ImageStore {
             let layers = &store.inner.layers;
             // Move the layers out of the store under the lock, and delete them after releasing it.
             let trash = store.change(|index| {
-                let kept: BTreeSet<String> = index
+                let retained_ids: BTreeSet<String> = index
                     .images
                     .iter()
                     .filter(|(id, record)| keep(index, id, record))
                     .map(|(id, _)| id.clone())
                     .collect();
-                index.images.retain(|id, _| kept.contains(id));
-                index.names.retain(|_, n| kept.contains(&n.id));
+                index.images.retain(|id, _| retained_ids.contains(id));
+                index.names.retain(|_, n| retained_ids.contains(&n.id));
                 let needed: BTreeSet<&String> =
                     index.images.values().flat_map(|r| &r.layers).collect();
                 let mut trash = Vec::new();
@@ -520,11 +521,11 @@ impl ImageStore {
             index.images.insert(id.to_string(), record);
             for name in names {
                 let name = name.clone();
-                let own = Name {
+                let entry = Name {
                     id: id.to_string(),
                     digest_reference: digest_reference.to_string(),
                 };
-                let before = index.names.insert(name, own);
+                let before = index.names.insert(name, entry);
                 if let Some(before) = before.filter(|before| !index.is_named(&before.id))
                     && let Some(old) = index.images.get_mut(&before.id)
                 {

@@ -150,7 +150,7 @@ impl Unpacker {
     ) -> Result<Attributes, ImageError> {
         let header = entry.header();
         let old = header.as_old();
-        let number = |field: &[u8], value: io::Result<u64>, what: &str| {
+        let number = |field: &[u8], value: io::Result<u64>, field_name: &str| {
             // Like other tar readers, treat a blank field as zero.
             if field.iter().all(|b| matches!(b, 0 | b' ')) {
                 return Ok(0);
@@ -158,7 +158,7 @@ impl Unpacker {
             value
                 .ok()
                 .and_then(|v| u32::try_from(v).ok())
-                .ok_or_else(|| self.entry_error(name, format!("invalid {what}")))
+                .ok_or_else(|| self.entry_error(name, format!("invalid {field_name}")))
         };
         let mut attributes = Attributes {
             mode: number(&old.mode, header.mode().map(u64::from), "mode")? & 0o7777,
@@ -181,8 +181,8 @@ impl Unpacker {
                 "uid" => attributes.uid = parsed(text).unwrap_or(attributes.uid),
                 "gid" => attributes.gid = parsed(text).unwrap_or(attributes.gid),
                 "mtime" => {
-                    let whole = text.and_then(|t| t.split('.').next());
-                    attributes.modified_s = parsed(whole).unwrap_or(attributes.modified_s);
+                    let seconds = text.and_then(|t| t.split('.').next());
+                    attributes.modified_s = parsed(seconds).unwrap_or(attributes.modified_s);
                 }
                 key => {
                     if let Some(attribute) = key.strip_prefix(PAX_ATTRIBUTE_PREFIX)

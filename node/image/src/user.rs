@@ -48,7 +48,7 @@ fn read_from_layers(layers: &[PathBuf], name: &str) -> Result<String, ImageError
 }
 
 fn resolve(passwd: &str, group: &str, user: &str) -> Result<ResolvedUser, ImageError> {
-    let (user, wanted_group) = match user.split_once(':') {
+    let (user, requested_group) = match user.split_once(':') {
         Some((user, group)) => (user, Some(group)),
         None => (user, None),
     };
@@ -89,19 +89,19 @@ fn resolve(passwd: &str, group: &str, user: &str) -> Result<ResolvedUser, ImageE
         let gid = fields.get(2)?.parse::<u32>().ok()?;
         Some((fields[0], gid, fields.get(3).copied().unwrap_or("")))
     });
-    match wanted_group.filter(|g| !g.is_empty()) {
-        Some(wanted) => {
+    match requested_group.filter(|g| !g.is_empty()) {
+        Some(group_name) => {
             let mut groups = groups;
             resolved.gid = match (
-                groups.find(|(name, _, _)| *name == wanted),
-                wanted.parse::<u32>(),
+                groups.find(|(name, _, _)| *name == group_name),
+                group_name.parse::<u32>(),
             ) {
                 (Some((_, gid, _)), _) => gid,
                 (None, Ok(gid)) => gid,
                 (None, Err(_)) => {
                     return Err(ImageError::UnknownUser {
                         kind: "group",
-                        name: wanted.to_string(),
+                        name: group_name.to_string(),
                         file: "/etc/group",
                     });
                 }

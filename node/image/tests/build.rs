@@ -38,7 +38,7 @@ impl BuildExecutor for FakeExecutor {
                 env.join(" "),
                 request.cwd.display()
             );
-            self.events.lock().expect("heard").push(text);
+            self.events.lock().expect("lock").push(text);
             Ok(RunResult {
                 exit_code: 0,
                 changes,
@@ -49,17 +49,17 @@ impl BuildExecutor for FakeExecutor {
 
     fn on_progress(&self, progress: Progress<'_>) {
         let text = match progress {
-            Progress::StepFinished { cached: true } => "as before".to_owned(),
+            Progress::StepFinished { cached: true } => "cached".to_owned(),
             Progress::Warning(text) => text.to_owned(),
             _ => return,
         };
-        self.events.lock().expect("heard").push(text);
+        self.events.lock().expect("lock").push(text);
     }
 }
 
 impl FakeExecutor {
     fn events(&self) -> Vec<String> {
-        std::mem::take(&mut *self.events.lock().expect("heard"))
+        std::mem::take(&mut *self.events.lock().expect("lock"))
     }
 }
 
@@ -153,11 +153,13 @@ async fn builds_layers_and_reuses_cache() {
     assert_eq!(image.config.env, ["TEXT=hi there"]);
     assert_eq!(image.config.working_dir, "/app");
     assert_eq!(image.layers.len(), 4);
-    let program = find(&image, "app/hello.sh").metadata().expect("there");
+    let program = find(&image, "app/hello.sh")
+        .metadata()
+        .expect("should exist");
     assert_eq!(program.permissions().mode() & 0o7777, 0o755);
     let note = find(&image, "app/notes/hi");
     assert_eq!(std::fs::read(&note).expect("read"), b"hi there\n");
-    let note = note.metadata().expect("there");
+    let note = note.metadata().expect("should exist");
     assert_eq!((note.uid(), note.gid()), (7, 8));
     assert_eq!(
         std::fs::read(find(&image, "more/file")).expect("read"),
@@ -199,7 +201,7 @@ async fn run_changes_become_a_layer() {
     let message = fixture
         .build("x", &FakeExecutor::default())
         .await
-        .expect_err("built");
+        .expect_err("the build should fail");
     assert_eq!(message, "Dockerfile:5: RUN touch it: nothing runs here");
     let changes = fixture.scratch.path().join("changes");
     std::fs::create_dir_all(changes.join("proc")).expect("directory");
@@ -212,7 +214,7 @@ async fn run_changes_become_a_layer() {
     assert_eq!(
         executor.events(),
         [
-            "as before",
+            "cached",
             "[\"/bin/sh\", \"-c\", \"touch it\"] X=1 Y=1 /",
             "[\"again\"] X=1 Y=1 /"
         ]
@@ -230,10 +232,16 @@ async fn errors_name_the_line() {
     };
     fixture.write("there", "x");
     let executor = FakeExecutor::default();
-    let message = fixture.build("x", &executor).await.expect_err("built");
+    let message = fixture
+        .build("x", &executor)
+        .await
+        .expect_err("the build should fail");
     assert!(message.contains("there is no Dockerfile"), "{message}");
     fixture.write("Dockerfile.txt", "FROM scratch");
-    let message = fixture.build("x", &executor).await.expect_err("built");
+    let message = fixture
+        .build("x", &executor)
+        .await
+        .expect_err("the build should fail");
     assert!(message.contains("rename Dockerfile.txt"), "{message}");
     for (text, expected) in [
         (
@@ -273,7 +281,7 @@ async fn errors_name_the_line() {
         .store
         .build(&options, &executor)
         .await
-        .expect_err("built")
+        .expect_err("the build should fail")
         .to_string();
     assert!(message.contains("named stages: one, two"), "{message}");
     options.target = Some("ONE".to_owned());
@@ -364,9 +372,17 @@ async fn built_images_can_be_pushed_exported_and_shared() {
     assert!(second_process.list().expect("list").is_empty());
     let shared = node.share(&other, &next).await.expect("shared");
     assert_eq!(shared.references, std::slice::from_ref(&next));
-    let inode = |image: &Image| find(image, "second").metadata().expect("there").ino();
+    let inode = |image: &Image| {
+        find(image, "second")
+            .metadata()
+            .expect("should exist")
+            .ino()
+    };
     assert_eq!(inode(&shared), inode(&second));
-    let seen = second_process.get(&next).expect("get").expect("there");
+    let seen = second_process
+        .get(&next)
+        .expect("get")
+        .expect("should exist");
     assert_eq!(
         seen.id, second.id,
         "another process should see the shared image"

@@ -19,7 +19,7 @@ struct Stub {
     /// If true, requests need a bearer token, which is issued to `user:s3cret`.
     bearer: bool,
     /// Received requests, including their query strings.
-    seen: Mutex<Vec<String>>,
+    request_log: Mutex<Vec<String>>,
 }
 
 fn digest(bytes: &[u8]) -> String {
@@ -69,7 +69,7 @@ impl Stub {
     }
 
     fn requests(&self, part: &str) -> usize {
-        let seen = self.seen.lock().expect("lock");
+        let seen = self.request_log.lock().expect("lock");
         seen.iter().filter(|s| s.contains(part)).count()
     }
 }
@@ -77,10 +77,10 @@ impl Stub {
 async fn serve(stub: Arc<Stub>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listen");
     let address = listener.local_addr().expect("address").to_string();
-    let own = address.clone();
+    let server_address = address.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(respond(stream, stub.clone(), own.clone()));
+            tokio::spawn(respond(stream, stub.clone(), server_address.clone()));
         }
     });
     address
@@ -98,7 +98,7 @@ async fn respond(mut stream: TcpStream, stub: Arc<Stub>, address: String) {
     let text = String::from_utf8_lossy(&request).into_owned();
     let target = text.split(' ').nth(1).unwrap_or("").to_string();
     let method = text.split(' ').next().unwrap_or("");
-    stub.seen
+    stub.request_log
         .lock()
         .expect("lock")
         .push(format!("{method} {target}"));
@@ -169,7 +169,7 @@ async fn bearer_tokens_are_fetched() {
     let error = images
         .pull(&name, &PullSecrets::none())
         .await
-        .expect_err("pulled");
+        .expect_err("the pull should fail");
     assert!(matches!(error, ImageError::Denied { .. }), "{error}");
     assert!(
         error.to_string().contains("wrong password, friend"),
@@ -222,7 +222,7 @@ async fn digest_and_size_mismatches_are_rejected() {
     let error = images
         .pull(&name, &PullSecrets::none())
         .await
-        .expect_err("pulled");
+        .expect_err("the pull should fail");
     assert!(
         error.to_string().contains("expected digest sha256:"),
         "{error}"
@@ -241,7 +241,7 @@ async fn digest_and_size_mismatches_are_rejected() {
     let error = images
         .pull(&format!("{address}/app:v1"), &PullSecrets::none())
         .await
-        .expect_err("pulled");
+        .expect_err("the pull should fail");
     assert!(error.to_string().contains("longer than"), "{error}");
 
     // A layer that does not match the diff ID in the image config.
@@ -269,12 +269,14 @@ async fn digest_and_size_mismatches_are_rejected() {
     let error = images
         .pull(&format!("{address}/app:v1"), &PullSecrets::none())
         .await
-        .expect_err("pulled");
+        .expect_err("the pull should fail");
     assert!(matches!(error, ImageError::Digest { .. }), "{error}");
     // Each open store has its own staging directory there.
     let left = std::fs::read_dir(root.path().join("unfinished"))
         .expect("list")
-        .flat_map(|own| std::fs::read_dir(own.expect("entry").path()).expect("list"))
+        .flat_map(|server_address| {
+            std::fs::read_dir(server_address.expect("entry").path()).expect("list")
+        })
         .count();
     assert_eq!(left, 0, "staging directories must be empty");
 }
@@ -286,7 +288,7 @@ async fn unreachable_registry_is_reported() {
     let error = images
         .pull("127.0.0.1:1/app:v1", &PullSecrets::none())
         .await
-        .expect_err("pulled");
+        .expect_err("the pull should fail");
     assert!(matches!(error, ImageError::Pull { .. }), "{error}");
     assert!(
         error
@@ -298,7 +300,7 @@ async fn unreachable_registry_is_reported() {
     let error = images
         .pull("Bad/Name", &PullSecrets::none())
         .await
-        .expect_err("pulled");
+        .expect_err("the pull should fail");
     assert_eq!(error.reason(), "InvalidImageName");
 }
 
@@ -316,7 +318,7 @@ async fn unchanged_image_is_not_downloaded_again() {
         .expect("pull");
     let size = stub.content[&stub.blob_path()].len() as u64;
     assert_eq!(progress.bytes(), (size, size));
-    stub.seen.lock().expect("lock").clear();
+    stub.request_log.lock().expect("lock").clear();
     assert_eq!(images.pull(&name, &none).await.expect("pull"), first);
     assert_eq!((stub.requests("HEAD "), stub.requests("GET ")), (1, 0));
 
@@ -352,7 +354,7 @@ async fn truncated_or_oversized_layers_are_rejected() {
         let error = images
             .pull(&name, &PullSecrets::none())
             .await
-            .expect_err("pulled");
+            .expect_err("the pull should fail");
         assert!(error.to_string().contains(message), "{error}");
         assert_eq!(stub.requests(&stub.blob_path()), expected_requests);
         assert_eq!(images.list().expect("list"), []);

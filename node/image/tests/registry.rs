@@ -84,11 +84,19 @@ async fn plain_http_by_registries_yaml() {
 
     // The digest, the default tag and the ID all resolve to the same image without another download.
     assert_eq!(
-        images.get(&digest).expect("get").expect("there").id,
+        images
+            .get(&digest)
+            .expect("get")
+            .expect("image should exist")
+            .id,
         image.id
     );
     assert_eq!(
-        images.get(&image.id).expect("get").expect("there").id,
+        images
+            .get(&image.id)
+            .expect("get")
+            .expect("image should exist")
+            .id,
         image.id
     );
     let latest = images
@@ -102,14 +110,14 @@ async fn plain_http_by_registries_yaml() {
     // The image persists across a restart.
     drop(images);
     let images = store(&root, &plain_mirror(&registry)).await;
-    check_content(&images.get(&name).expect("get").expect("there"));
+    check_content(&images.get(&name).expect("get").expect("image should exist"));
     assert_eq!(images.list().expect("list").len(), 1);
 
     // The error includes the registry's message.
     let error = images
         .pull(&format!("{}/team/app:nosuch", registry.address), &none)
         .await
-        .expect_err("pulled");
+        .expect_err("the pull should fail");
     assert!(matches!(error, ImageError::NotFound { .. }), "{error}");
     assert!(
         error
@@ -130,10 +138,10 @@ async fn plain_http_by_registries_yaml() {
             .expect("collect"),
         0
     );
-    check_content(&images.get(&name).expect("get").expect("there"));
-    let held: BTreeSet<_> = image.layers[..1].iter().cloned().collect();
+    check_content(&images.get(&name).expect("get").expect("image should exist"));
+    let used_layers: BTreeSet<_> = image.layers[..1].iter().cloned().collect();
     let freed = images
-        .collect(&BTreeSet::new(), &held)
+        .collect(&BTreeSet::new(), &used_layers)
         .await
         .expect("collect");
     assert!(freed < image.size_bytes && image.layers[0].exists() && !image.layers[1].exists());
@@ -172,7 +180,7 @@ async fn tls_and_basic_authentication() {
     let error = images
         .pull(&name, &PullSecrets::none())
         .await
-        .expect_err("pulled");
+        .expect_err("the pull should fail");
     assert!(matches!(error, ImageError::Denied { .. }), "{error}");
     assert!(
         error.to_string().contains("authentication required"),
@@ -194,7 +202,7 @@ async fn tls_and_basic_authentication() {
     let error = images
         .pull(&name, &secret("dXNlcjp3cm9uZw=="))
         .await
-        .expect_err("pulled");
+        .expect_err("the pull should fail");
     assert!(matches!(error, ImageError::Denied { .. }), "{error}");
     let image = images
         .pull(&name, &secret("dXNlcjpzM2NyZXQ="))
@@ -220,7 +228,7 @@ async fn tls_and_basic_authentication() {
     let error = images
         .pull(&name, &PullSecrets::none())
         .await
-        .expect_err("pulled");
+        .expect_err("the pull should fail");
     assert!(matches!(error, ImageError::Pull { .. }), "{error}");
     assert!(
         error.to_string().to_lowercase().contains("certificate"),
@@ -277,7 +285,7 @@ async fn archives_are_imported() {
     let error = images
         .import_archive(&oci, None)
         .await
-        .expect_err("imported");
+        .expect_err("the import should fail");
     assert!(error.to_string().contains("specify a name"), "{error}");
     let imported = images
         .import_archive(&oci, Some("example.io/app:v3"))
@@ -299,14 +307,14 @@ async fn archives_are_imported() {
         &images
             .get("example.io/app:v2")
             .expect("get")
-            .expect("there"),
+            .expect("image should exist"),
     );
 
     std::fs::write(work.path().join("no.tar"), "no archive").expect("write");
     let error = images
         .import_archive(&work.path().join("no.tar"), None)
         .await
-        .expect_err("imported");
+        .expect_err("the import should fail");
     assert!(error.to_string().contains("archive"), "{error}");
 }
 
@@ -343,7 +351,7 @@ async fn builtin_images_need_no_registry() {
     let image = images
         .get("trireme.local/hello:latest")
         .expect("get")
-        .expect("there");
+        .expect("image should exist");
     assert_eq!(image.config, config);
     assert_eq!(image.digest_reference, image.id);
     assert_eq!(

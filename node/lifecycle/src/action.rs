@@ -123,7 +123,7 @@ pub enum Action {
     Start {
         /// The container name.
         container: String,
-        /// The attempt number, starting at 0. Attempts below `attempt - 1` may be removed.
+        /// The attempt number, starting at 0. The logs of attempts older than the previous one may be removed.
         attempt: u32,
         /// The image reference from the pod spec.
         image: String,

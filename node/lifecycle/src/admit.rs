@@ -27,7 +27,7 @@ pub fn requests(pod: &Pod) -> Requests {
     let Some(spec) = &pod.spec else {
         return Requests::default();
     };
-    let of = |container: &k8s_openapi::api::core::v1::Container| {
+    let requests_of = |container: &k8s_openapi::api::core::v1::Container| {
         let table = container
             .resources
             .as_ref()
@@ -49,20 +49,20 @@ pub fn requests(pod: &Pod) -> Requests {
     let mut peak = Requests::default();
     for container in spec.init_containers.iter().flatten() {
         if container.restart_policy.as_deref() == Some("Always") {
-            sidecars = add(sidecars, of(container));
+            sidecars = add(sidecars, requests_of(container));
             peak = max(peak, sidecars);
         } else {
-            peak = max(peak, add(sidecars, of(container)));
+            peak = max(peak, add(sidecars, requests_of(container)));
         }
     }
-    let total = spec.containers.iter().map(of).fold(sidecars, add);
+    let total = spec.containers.iter().map(requests_of).fold(sidecars, add);
     let mut total = max(total, peak);
     // Pod-level requests replace the sum.
-    let own = spec.resources.as_ref().and_then(|it| it.requests.as_ref());
-    if let Some(cpu) = amount(own, "cpu") {
+    let pod_level = spec.resources.as_ref().and_then(|it| it.requests.as_ref());
+    if let Some(cpu) = amount(pod_level, "cpu") {
         total.cpu_milli = cpu.milli();
     }
-    if let Some(memory) = amount(own, "memory") {
+    if let Some(memory) = amount(pod_level, "memory") {
         total.memory_bytes = memory.value();
     }
     // Add the RuntimeClass's pod overhead.
@@ -95,14 +95,14 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
                 .to_owned(),
         );
     }
-    let system = pod.spec.as_ref().and_then(|spec| spec.os.as_ref());
-    if system.is_some_and(|system| system.name != "linux") {
+    let os = pod.spec.as_ref().and_then(|spec| spec.os.as_ref());
+    if os.is_some_and(|os| os.name != "linux") {
         let message = "Failed to admit pod as the OS field doesn't match node OS";
         return reject("PodOSNotSupported", message.to_owned());
     }
-    if host_ports(pod).any(|wanted| {
-        let mut taken = others.iter().flat_map(|other| host_ports(other));
-        taken.any(|held| ports_conflict(wanted, held))
+    if host_ports(pod).any(|requested| {
+        let mut used_ports = others.iter().flat_map(|other| host_ports(other));
+        used_ports.any(|used_port| ports_conflict(requested, used_port))
     }) {
         let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
         return reject("NodePorts", message.to_owned());
@@ -120,7 +120,7 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
             );
         }
     }
-    let wanted = requests(pod);
+    let requested = requests(pod);
     let mut used = Requests::default();
     for other in others {
         let one = requests(other);
@@ -130,24 +130,24 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
     let rows = [
         (
             "cpu",
-            wanted.cpu_milli,
+            requested.cpu_milli,
             used.cpu_milli,
             amount(allocatable, "cpu").map(|q| q.milli()),
         ),
         (
             "memory",
-            wanted.memory_bytes,
+            requested.memory_bytes,
             used.memory_bytes,
             amount(allocatable, "memory").map(|q| q.value()),
         ),
     ];
-    for (resource, wanted, used, capacity) in rows {
+    for (resource, requested, used, capacity) in rows {
         let Some(capacity) = capacity else { continue };
-        if wanted > 0 && used.saturating_add(wanted) > capacity {
+        if requested > 0 && used.saturating_add(requested) > capacity {
             return reject(
                 &format!("OutOf{resource}"),
                 format!(
-                    "Node didn't have enough resource: {resource}, requested: {wanted}, used: {used}, capacity: {capacity}"
+                    "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}"
                 ),
             );
         }

@@ -14,8 +14,8 @@ pub const RESET_S: i64 = 600;
 pub const PULL_ERROR_SHOWN_S: i64 = 2;
 /// Initial backoff for retrying volumes, the sandbox or an invalid container configuration. It doubles each time.
 pub const RETRY_INITIAL_MS: i64 = 500;
-/// Maximum backoff for those retries. A fixed ConfigMap or Secret triggers a retry through its watch, so this matters
-/// only for unwatched causes.
+/// Maximum backoff for retrying volumes, the sandbox or an invalid container configuration. A change to a ConfigMap or
+/// Secret triggers an immediate retry, so this matters only for causes that are not watched.
 pub const RETRY_MAX_MS: i64 = 20_000;
 
 /// Adds seconds to a timestamp, saturating on overflow.
@@ -70,7 +70,8 @@ pub fn pull_delay_s(failures: u32) -> i64 {
     i64::from(INITIAL_S.saturating_mul(1 << doublings).min(MAX_S))
 }
 
-/// Returns the backoff in milliseconds after this many consecutive failures of another operation.
+/// Returns the backoff in milliseconds after this many consecutive failures of volume setup, sandbox creation or
+/// container configuration.
 pub fn retry_delay_ms(failures: u32) -> i64 {
     let doublings = failures.saturating_sub(1).min(10);
     (RETRY_INITIAL_MS << doublings).min(RETRY_MAX_MS)

@@ -40,7 +40,7 @@ pub(crate) fn conditions(
         ("Ready", ready),
         ("ContainersReady", containers_ready),
     ];
-    // Jobs use this condition to recognize that the pod did not cause the failure.
+    // A Job's pod failure policy uses this condition to recognize that the pod did not cause the failure.
     if let Some(outcome) = runtime
         .outcome
         .as_ref()

@@ -31,7 +31,8 @@ pub struct CsiVolume {
     pub mount_options: Vec<String>,
     pub access_modes: Vec<String>,
     pub read_only: bool,
-    /// The Secret for `NodeStageVolume`. The next two fields are for publishing and expanding.
+    /// The Secret for `NodeStageVolume`. `publish_secret` is for `NodePublishVolume` and `expand_secret` for
+    /// `NodeExpandVolume`.
     pub stage_secret: Option<SecretReference>,
     pub publish_secret: Option<SecretReference>,
     pub expand_secret: Option<SecretReference>,
@@ -192,7 +193,7 @@ pub fn may_mount(node: &Node, name: &str) -> bool {
     used.any(|it| it == name) && attached.any(|it| it.name == name)
 }
 
-/// The resize states of a PVC whose volume was expanded but whose file system was not yet.
+/// The resize states of a PVC whose volume has been expanded but whose file system has not.
 const NODE_RESIZE_STATES: [&str; 2] = ["NodeResizePending", "NodeResizeInProgress"];
 /// The PVC conditions that are removed once the file system is expanded.
 const RESIZE_CONDITIONS: [&str; 2] = ["FileSystemResizePending", "Resizing"];
@@ -213,15 +214,15 @@ pub fn needs_node_expansion(claim: &PersistentVolumeClaim) -> bool {
 pub fn expanded_status_patch(claim: &Value, capacity: &str) -> Value {
     let conditions = claim.pointer("/status/conditions");
     let conditions = conditions.and_then(Value::as_array).into_iter().flatten();
-    let left: Vec<&Value> = conditions
-        .filter(|it| !RESIZE_CONDITIONS.iter().any(|over| it["type"] == *over))
+    let remaining: Vec<&Value> = conditions
+        .filter(|it| !RESIZE_CONDITIONS.iter().any(|name| it["type"] == *name))
         .collect();
     json!({
         "metadata": {"resourceVersion": claim["metadata"]["resourceVersion"]},
         "status": {
             "capacity": {"storage": capacity},
             "allocatedResourceStatuses": {"storage": null},
-            "conditions": if left.is_empty() { Value::Null } else { json!(left) },
+            "conditions": if remaining.is_empty() { Value::Null } else { json!(remaining) },
         },
     })
 }
@@ -259,7 +260,7 @@ mod tests {
     #[test]
     fn inline_volume_has_unique_handle() {
         let volume = inline();
-        // `printf uv | sha256sum`
+        // The digest is the output of `printf uv | sha256sum`: the pod UID followed by the volume name.
         let digest = "e6184ce10e266134fdcfa401e8f1a95005bcd4f18d16b62b757323e2833fe9a9";
         assert_eq!(volume.handle, format!("csi-{digest}"));
         assert_eq!(volume.access_mode(false), "SINGLE_NODE_WRITER");
@@ -270,9 +271,9 @@ mod tests {
     #[test]
     fn honors_csi_driver_spec() {
         let of = |modes: Value| read(json!({"volumeLifecycleModes": modes}));
-        let (claimed, own) = (volume(&["ReadWriteOnce"], ""), inline());
+        let (claimed, inline_volume) = (volume(&["ReadWriteOnce"], ""), inline());
         assert_eq!(claimed.check(None), Ok(()));
-        let error = own
+        let error = inline_volume
             .check(None)
             .expect_err("an inline volume requires a CSIDriver object")
             .to_string();
@@ -280,11 +281,15 @@ mod tests {
         assert_eq!(error, expected);
         let both: CSIDriverSpec = of(json!(["Persistent", "Ephemeral"]));
         assert_eq!(
-            (claimed.check(Some(&both)), own.check(Some(&both))),
+            (claimed.check(Some(&both)), inline_volume.check(Some(&both))),
             (Ok(()), Ok(()))
         );
-        assert!(own.check(Some(&of(json!(["Persistent"])))).is_err());
-        assert!(claimed.requires_attach(None) && !own.requires_attach(None));
+        assert!(
+            inline_volume
+                .check(Some(&of(json!(["Persistent"]))))
+                .is_err()
+        );
+        assert!(claimed.requires_attach(None) && !inline_volume.requires_attach(None));
         let no_attach: CSIDriverSpec = read(json!({"attachRequired": false}));
         assert!(!claimed.requires_attach(Some(&no_attach)));
     }

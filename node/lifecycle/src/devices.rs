@@ -239,8 +239,8 @@ impl Ledger {
                 now.duration_since(since).as_secs() > DISCONNECT_GRACE_PERIOD_S
             })
         };
-        let over = self.resources.iter().filter(|(_, it)| is_expired(it));
-        over.map(|(name, _)| name.clone()).collect()
+        let expired = self.resources.iter().filter(|(_, it)| is_expired(it));
+        expired.map(|(name, _)| name.clone()).collect()
     }
 
     /// Removes a resource from the node.
@@ -285,24 +285,24 @@ impl Ledger {
     /// Returns true if the container has devices whose plugin is disconnected.
     pub fn awaits_plugin(&self, request: &DeviceRequest<'_>) -> bool {
         let entry = self.resources.get(request.resource);
-        let is_away = entry.is_none_or(|entry| entry.disconnected_since.is_some());
-        is_away && self.allocated_to(request).is_some()
+        let is_disconnected = entry.is_none_or(|entry| entry.disconnected_since.is_some());
+        is_disconnected && self.allocated_to(request).is_some()
     }
 
     /// Returns the devices available for a request, or the reason that it cannot be satisfied.
     pub fn offer(&self, request: &DeviceRequest<'_>) -> Result<Offer, AllocationError> {
-        let (resource, wanted) = (request.resource, request.count);
+        let (resource, requested_count) = (request.resource, request.count);
         let allocated = self.allocated_to(request);
         if let Some(count) = allocated
             .map(DeviceIds::len)
-            .filter(|count| *count != wanted)
+            .filter(|count| *count != requested_count)
         {
             return Err(AllocationError::RequestChanged {
                 uid: request.uid.to_owned(),
                 container: request.container.to_owned(),
                 resource: resource.to_owned(),
                 from: count,
-                to: wanted,
+                to: requested_count,
             });
         }
         let Some(entry) = self.resources.get(resource) else {
@@ -318,12 +318,17 @@ impl Ledger {
                 false => Err(AllocationError::NoLongerHealthy(resource.to_owned())),
             };
         }
-        let reusable: DeviceIds = request.reusable.iter().take(wanted).cloned().collect();
+        let reusable: DeviceIds = request
+            .reusable
+            .iter()
+            .take(requested_count)
+            .cloned()
+            .collect();
         let free: DeviceIds = healthy
             .difference(&self.in_use(resource))
             .cloned()
             .collect();
-        let needed = wanted - reusable.len();
+        let needed = requested_count - reusable.len();
         if free.len() < needed {
             return Err(AllocationError::Insufficient {
                 resource: resource.to_owned(),

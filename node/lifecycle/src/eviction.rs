@@ -116,7 +116,7 @@ impl Thresholds {
 
     /// Returns the observed signals that are below their thresholds.
     pub fn shortages(&self, observations: &[Observation]) -> Vec<Shortage> {
-        let short = observations.iter().filter_map(|observation| {
+        let shortages = observations.iter().filter_map(|observation| {
             let (_, threshold) = self
                 .0
                 .iter()
@@ -134,7 +134,7 @@ impl Thresholds {
                 threshold,
             })
         });
-        short.collect()
+        shortages.collect()
     }
 }
 
@@ -242,8 +242,8 @@ pub fn select_victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(us
         .filter(|(_, (pod, _))| priority(pod) < CRITICAL_PRIORITY);
     let (index, (pod, usage)) = candidates.min_by_key(|(index, (pod, usage))| {
         let (used, request) = (usage.of(signal), requested(pod, signal));
-        let beyond = i128::from(used) - i128::from(request);
-        (beyond <= 0, priority(pod), Reverse(beyond), *index)
+        let excess = i128::from(used) - i128::from(request);
+        (excess <= 0, priority(pod), Reverse(excess), *index)
     })?;
     let display = |number: u64| match signal {
         Signal::Memory | Signal::Disk => bytes(number),
@@ -382,11 +382,11 @@ mod tests {
             observation(Signal::Disk, 10, 100),
             observation(Signal::Inodes, 4, 100),
         ];
-        let short = |thresholds: &Thresholds| -> Vec<Signal> {
-            let short = thresholds.shortages(&observations);
-            short.iter().map(|shortage| shortage.signal).collect()
+        let shortages = |thresholds: &Thresholds| -> Vec<Signal> {
+            let shortages = thresholds.shortages(&observations);
+            shortages.iter().map(|shortage| shortage.signal).collect()
         };
-        assert_eq!(short(&thresholds), [Signal::Memory, Signal::Inodes]);
+        assert_eq!(shortages(&thresholds), [Signal::Memory, Signal::Inodes]);
         for text in [
             "memory.available<50Mi",
             "imagefs.available<15%",
@@ -394,7 +394,7 @@ mod tests {
         ] {
             assert_eq!(thresholds.set(text), Ok(()));
         }
-        assert_eq!(short(&thresholds), [Signal::Disk]);
+        assert_eq!(shortages(&thresholds), [Signal::Disk]);
         for invalid in [
             "memory",
             "memory.free<1Gi",

@@ -12,28 +12,29 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Number of nodes ranked for each address. Three tolerates two simultaneous failures and keeps the polling cheap.
+/// Number of nodes ranked for each address. Three nodes tolerate two simultaneous failures and keep the polling cheap.
 pub const RANKS: u8 = 3;
 /// Interval for polling the higher-ranked nodes and for calling [`Election::tick`].
 pub const POLL_INTERVAL_MS: u64 = 150;
 /// A standby takes over an address that no higher-ranked node has confirmed for this long. This tolerates three lost
-/// replies and, with one more round, stays well under a second.
+/// replies, and failover still takes well under a second, including one more poll interval.
 const FAILOVER_TIMEOUT_MS: u64 = 600;
 /// Additional delay per rank, so that only one standby takes over. It is two poll intervals, the most by which the
 /// standbys' timers differ.
 const RANK_DELAY_MS: u64 = 300;
 /// Takeover delay if no higher-ranked node has ever replied, for example because a firewall drops the queries or the
-/// node has not started. It defers to the cluster, which detects a lost node within ten seconds.
+/// node has not started. It is longer than the ten seconds in which the cluster detects a lost node and the ranking
+/// changes.
 const NO_REPLY_TIMEOUT_MS: u64 = 12_000;
-/// Time given to a higher-ranked node that replies but does not announce the address yet.
+/// Takeover delay if a higher-ranked node replies but does not announce the address yet.
 const DECLINED_TIMEOUT_MS: u64 = 3_000;
 /// Duration of probing whether an address is free. An owner replies within a millisecond, and this allows three probes
 /// in case one is lost.
 const PROBE_DURATION_MS: u64 = 400;
 /// Delay before probing an address again after a conflict with another host.
 const CONFLICT_RETRY_MS: u64 = 10_000;
-/// Intervals between announcements. They are short at first in case one is lost, then long enough to be cheap but
-/// shorter than the five minutes after which switches expire an address.
+/// Intervals between gratuitous announcements. They are short at first in case an announcement is lost. The last one
+/// repeats, and is shorter than the five minutes after which switches expire a MAC address.
 const ANNOUNCE_INTERVALS_MS: [u64; 5] = [POLL_INTERVAL_MS, 1_000, 2_000, 4_000, 60_000];
 /// Minimum interval for defending an address against another host and reporting it: `DEFEND_INTERVAL` of RFC 5227.
 const DEFEND_INTERVAL_MS: u64 = 10_000;
@@ -55,7 +56,7 @@ pub enum Effect {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// A higher-ranked node announces the address, or is being given time to start.
+    /// A higher-ranked node announces the address, or this node is waiting for one to start announcing it.
     Waiting {
         confirmed_ms: Option<u64>,
         since_ms: u64,
@@ -95,16 +96,16 @@ const fn wait(now_ms: u64, confirmed: bool) -> State {
 }
 
 impl Election {
-    /// Sets this node's rank for each address, from 0 up to [`RANKS`]. The node keeps announcing an address until a
-    /// higher-ranked node confirms that it does.
+    /// Sets this node's rank for each address, from 0 up to [`RANKS`]. If its rank drops, the node keeps announcing an
+    /// address until a higher-ranked node confirms that it has taken over.
     pub fn assign(&mut self, ranks: &BTreeMap<IpAddr, u8>, now_ms: u64) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.addresses.retain(|address, entry| {
-            let stays = ranks.contains_key(address);
-            if !stays && matches!(entry.state, State::Holding { .. }) {
+            let is_assigned = ranks.contains_key(address);
+            if !is_assigned && matches!(entry.state, State::Holding { .. }) {
                 effects.push(Effect::Stopped(*address));
             }
-            stays
+            is_assigned
         });
         for (address, rank) in ranks {
             let entry = self.addresses.entry(*address).or_insert(AddressState {
@@ -165,8 +166,8 @@ impl Election {
             return None;
         }
         let confirmed = self.addresses.get(&address).is_some_and(|entry| {
-            // Announcements are too infrequent to serve as heartbeats, so a node that receives replies relies on those
-            // instead.
+            // Announcements are too infrequent to serve as heartbeats. If a higher-ranked node has confirmed the
+            // address in a poll reply, keep relying on the replies.
             matches!(
                 entry.state,
                 State::Waiting {
@@ -183,9 +184,9 @@ impl Election {
 
     fn step_down(&mut self, address: IpAddr, state: State) -> Option<Effect> {
         let entry = self.addresses.get_mut(&address)?;
-        let held = matches!(entry.state, State::Holding { .. });
+        let was_announcing = matches!(entry.state, State::Holding { .. });
         entry.state = state;
-        held.then_some(Effect::Stopped(address))
+        was_announcing.then_some(Effect::Stopped(address))
     }
 
     /// Handles a probe reply or other packet for the address from a host that does not identify itself as a cluster

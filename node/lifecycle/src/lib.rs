@@ -10,7 +10,7 @@
 //! - Restarts use the kubelet's backoff: immediately, then 10 s doubling to 5 min, reset after 10 min without a crash
 //!   ([`backoff`]).
 //! - Nothing starts for a pod that is being deleted, is in a terminal phase or has lost its API object.
-//! - The API object is deleted only after all containers are gone.
+//! - The API object is deleted only after all containers have exited.
 //! - A pod's allocated resources change only when the node admits a resize, regardless of its spec.
 //! - The same state and time always give the same plan, and actions that were started are not planned again.
 //!

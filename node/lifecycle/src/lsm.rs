@@ -36,14 +36,14 @@ pub fn app_armor(pod: &Pod, container: &Container) -> Profile {
         "Localhost" => Profile::Named(profile.localhost_profile.clone().unwrap_or_default()),
         _ => Profile::Unconfined,
     };
-    let own = container.security_context.as_ref();
-    let of_pod = pod
+    let container_context = container.security_context.as_ref();
+    let pod_context = pod
         .spec
         .as_ref()
         .and_then(|it| it.security_context.as_ref());
-    let field = own
+    let field = container_context
         .and_then(|context| context.app_armor_profile.as_ref())
-        .or(of_pod.and_then(|context| context.app_armor_profile.as_ref()));
+        .or(pod_context.and_then(|context| context.app_armor_profile.as_ref()));
     if let Some(profile) = field {
         return read(profile);
     }

@@ -67,8 +67,8 @@ pub fn read(
     if meta::name(&object).is_empty() {
         return Err(ManifestError::MissingName);
     }
-    if let Some(what) = mirror_pod::referenced_resource(&object) {
-        return Err(ManifestError::ForbiddenReference(what.to_owned()));
+    if let Some(resource) = mirror_pod::referenced_resource(&object) {
+        return Err(ManifestError::ForbiddenReference(resource.to_owned()));
     }
     let uid = uid_of(&object, path, node);
     let name = format!("{}-{node}", meta::name(&object));
@@ -127,7 +127,7 @@ pub fn is_mirror(pod: &Pod) -> bool {
 }
 
 /// Sanitizes a pod from the API server. Removes an annotation that would mark it as static, and `managedFields`, which
-/// is half of its size and unused on nodes.
+/// makes up half of a pod's size and is not used on nodes.
 pub fn sanitize_api_pod(pod: &mut Pod) {
     pod.metadata.managed_fields = None;
     if is_static(pod)

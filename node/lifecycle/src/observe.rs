@@ -269,7 +269,7 @@ impl PodRuntime {
                 at,
             } => {
                 self.restart_all_after(pod, &container, attempt, exit_code);
-                let sandbox_now = self.sandbox_attempt;
+                let current_sandbox = self.sandbox_attempt;
                 let record = self.record(&container);
                 let (id, started_at, sandbox) = match &record.instance {
                     Instance::Running {
@@ -281,7 +281,7 @@ impl PodRuntime {
                     } if *running == attempt => (id.clone(), Some(*started_at), *sandbox),
                     // The container exited before its start was reported.
                     Instance::Starting { attempt: starting } if *starting == attempt => {
-                        (String::new(), None, sandbox_now)
+                        (String::new(), None, current_sandbox)
                     }
                     _ => return events,
                 };
@@ -370,7 +370,7 @@ impl PodRuntime {
                 rejection,
             } => events
                 .extend(self.observe_resize_admission(pod, *requested, generation, rejection, now)),
-            Report::Resized(done) => events.extend(self.observe_resized(pod, *done, now)),
+            Report::Resized(result) => events.extend(self.observe_resized(pod, *result, now)),
             Report::TryAgain => {
                 if let VolumeState::Failed(failure) = &mut self.volumes {
                     failure.at = Timestamp::MIN;
@@ -639,8 +639,8 @@ fn shorten_grace_period(stopping: &mut Stopping, grace_s: u64, now: Timestamp) {
     let elapsed = seconds_between(stopping.since, now);
     stopping.grace_s = stopping.grace_s.min(elapsed.saturating_add(grace_s));
     if let StopStage::Signalled { kill_at } = &mut stopping.stage {
-        let sooner = backoff::after_s(now, i64::try_from(grace_s).unwrap_or(i64::MAX / 1000));
-        *kill_at = (*kill_at).min(sooner);
+        let new_deadline = backoff::after_s(now, i64::try_from(grace_s).unwrap_or(i64::MAX / 1000));
+        *kill_at = (*kill_at).min(new_deadline);
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) fn finished(pod: &Pod, containers: &[SpecContainer], runtime: &PodRun
 
 /// Returns the pod's phase.
 pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime) -> &'static str {
-    let ended = runtime.termination.is_some() && !runtime.any_alive();
+    let has_terminated = runtime.termination.is_some() && !runtime.any_alive();
     if let Some(outcome) = &runtime.outcome
         && !runtime.any_alive()
     {
@@ -73,7 +73,8 @@ pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntim
         let record = runtime.container(&found.container.name);
         match found.class {
             ContainerClass::Init => {
-                // A completion in an earlier sandbox still counts until the application runs again.
+                // For the phase, an init container that completed in an earlier sandbox counts as done unless it is
+                // running again.
                 let done = record.last_exit.as_ref().is_some_and(|e| e.exit_code == 0);
                 initializing |= record.alive() || !done;
             }
@@ -94,7 +95,7 @@ pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntim
         }
     }
     let all_succeeded = waiting == 0 && running == 0 && stopped > 0 && stopped == succeeded;
-    if ended {
+    if has_terminated {
         return if all_succeeded { "Succeeded" } else { "Failed" };
     }
     // Once an app container has run, a sidecar restart does not return the pod to `Pending`.

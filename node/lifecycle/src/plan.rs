@@ -19,7 +19,7 @@ pub(crate) const CONFIG_ERROR: &str = "CreateContainerConfigError";
 pub(crate) const RUN_ERROR: &str = "RunContainerError";
 /// The signal that ends a grace period.
 pub(crate) const KILL: &str = "SIGKILL";
-/// Minimum grace period after a preStop hook, even if the hook used it up, as in the kubelet.
+/// Minimum grace period after a preStop hook, even if the hook used the pod's whole grace period, as in the kubelet.
 const MIN_GRACE_AFTER_HOOK_S: u64 = 2;
 /// Interval for resending `SIGKILL` to a container that still exists. Only processes blocked in the kernel take this
 /// long.
@@ -168,8 +168,9 @@ fn start_if_due(
         return;
     }
     // A changed image reference skips the old image's backoff.
-    let named = container.image.as_deref().unwrap_or_default();
-    let is_other = |image: &Option<String>| image.as_deref().is_some_and(|it| it != named);
+    let spec_image = container.image.as_deref().unwrap_or_default();
+    let image_changed =
+        |image: &Option<String>| image.as_deref().is_some_and(|it| it != spec_image);
     if let Some(exit) = record.last_exit.as_ref().filter(|_| !record.replace) {
         let again = match found.class {
             // An init container runs again in a new sandbox, regardless of its exit code.
@@ -180,7 +181,7 @@ fn start_if_due(
             return;
         }
         if let Some(until) = BackOff::until(record.back_off.as_ref(), exit.finished_at)
-            && !is_other(&record.started_image)
+            && !image_changed(&record.started_image)
             && !builder.due(until)
         {
             if !record.back_off_told {
@@ -212,7 +213,7 @@ fn start_if_due(
     let ready = runtime.volumes == VolumeState::Ready
         && matches!(runtime.sandbox, SandboxState::Ready { .. });
     match &record.image {
-        ImageState::Ready { .. } | ImageState::Failed(_) if is_other(&record.asked_image) => {
+        ImageState::Ready { .. } | ImageState::Failed(_) if image_changed(&record.asked_image) => {
             builder.push(ensure_image(container));
         }
         ImageState::Ready { id, .. } if ready => builder.push(Action::Start {
@@ -228,8 +229,8 @@ fn start_if_due(
             if builder.due(until) {
                 builder.push(ensure_image(container));
             } else if failure.reason == "ErrImagePull" {
-                let shown = backoff::after_s(failure.at, backoff::PULL_ERROR_SHOWN_S);
-                if builder.due(shown) && !record.back_off_told {
+                let error_shown_until = backoff::after_s(failure.at, backoff::PULL_ERROR_SHOWN_S);
+                if builder.due(error_shown_until) && !record.back_off_told {
                     let image = container.image.as_deref().unwrap_or_default();
                     let message = format!("Back-off pulling image \"{image}\"");
                     builder.event(EventRecord::normal(

@@ -68,9 +68,9 @@ pub(crate) fn observe(
     outcome: &ProbeOutcome,
     now: Timestamp,
 ) {
-    let began = track.next_at.unwrap_or(now);
+    let started = track.next_at.unwrap_or(now);
     track.in_flight = false;
-    track.next_at = Some(after_s(began, period_s(probe)).max(now));
+    track.next_at = Some(after_s(started, period_s(probe)).max(now));
     match outcome {
         ProbeOutcome::Success | ProbeOutcome::Warning(_) => {
             track.failures = 0;

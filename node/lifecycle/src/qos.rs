@@ -20,10 +20,12 @@ pub fn class(pod: &Pod) -> &'static str {
         return "BestEffort";
     };
     let empty = ResourceRequirements::default();
-    let own = spec.resources.as_ref();
-    let all: Vec<&ResourceRequirements> = match own {
+    let pod_level = spec.resources.as_ref();
+    let all: Vec<&ResourceRequirements> = match pod_level {
         // If pod-level resources are set, they alone determine the class.
-        Some(own) if own.limits.is_some() || own.requests.is_some() => vec![own],
+        Some(pod_level) if pod_level.limits.is_some() || pod_level.requests.is_some() => {
+            vec![pod_level]
+        }
         _ => spec
             .init_containers
             .iter()

@@ -58,7 +58,7 @@ pub struct ResizeRejection {
 /// A resize request that has not been admitted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Pending {
-    /// The reason that it was not admitted.
+    /// The reason that the resize was not admitted.
     pub refusal: ResizeRejection,
     /// The pod generation that requested the resize.
     pub generation: Option<i64>,
@@ -89,15 +89,15 @@ pub fn allocated_pod(pod: &Arc<Pod>, runtime: &PodRuntime) -> Arc<Pod> {
     if *allocated == Allocation::of(pod) {
         return pod.clone();
     }
-    let mut given = Pod::clone(pod);
-    if let Some(spec) = &mut given.spec {
+    let mut allocated_pod = Pod::clone(pod);
+    if let Some(spec) = &mut allocated_pod.spec {
         spec.resources.clone_from(&allocated.whole);
         let init = spec.init_containers.iter_mut().flatten();
         for container in init.chain(&mut spec.containers) {
             container.resources = allocated.containers.get(&container.name).cloned();
         }
     }
-    Arc::new(given)
+    Arc::new(allocated_pod)
 }
 
 /// Returns a container's allocated resources.
@@ -124,12 +124,12 @@ pub(crate) fn allocated_pod_resources(
 
 /// Returns the requested resources if they differ from the allocation. Returns `None` for a terminating pod.
 pub fn pending_request(pod: &Pod, runtime: &PodRuntime) -> Option<Allocation> {
-    let ends = pod.metadata.deletion_timestamp.is_some()
+    let is_terminating = pod.metadata.deletion_timestamp.is_some()
         || runtime.gone
         || runtime.outcome.is_some()
         || runtime.termination.is_some();
-    let allocated = runtime.allocated.as_ref().filter(|_| !ends)?;
-    Some(Allocation::of(pod)).filter(|wanted| wanted != allocated)
+    let allocated = runtime.allocated.as_ref().filter(|_| !is_terminating)?;
+    Some(Allocation::of(pod)).filter(|requested| requested != allocated)
 }
 
 /// Returns true if the pod has a resize request that the node has not evaluated yet.
@@ -148,23 +148,23 @@ pub fn admit_resize(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Resiz
     };
     let status = node.status.as_ref();
     let allocatable = status.and_then(|it| it.allocatable.as_ref());
-    let wanted = admit::requests(pod);
+    let requested = admit::requests(pod);
     let rows = [
         (
             "cpu",
-            wanted.cpu_milli,
+            requested.cpu_milli,
             amount(allocatable, "cpu").map(|it| it.milli()),
         ),
         (
             "memory",
-            wanted.memory_bytes,
+            requested.memory_bytes,
             amount(allocatable, "memory").map(|it| it.value()),
         ),
     ];
-    for (name, wanted, capacity) in rows {
-        if let Some(capacity) = capacity.filter(|capacity| wanted > *capacity) {
+    for (name, requested, capacity) in rows {
+        if let Some(capacity) = capacity.filter(|capacity| requested > *capacity) {
             let message = format!(
-                "Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {capacity}"
+                "Node didn't have enough capacity: {name}, requested: {requested}, capacity: {capacity}"
             );
             return reject(INFEASIBLE, message);
         }
@@ -187,8 +187,9 @@ pub type ResizePriority = (bool, Reverse<i32>, bool, Timestamp);
 
 /// Returns the sort key of a pod's resize. `allocated` is the pod with its allocated resources.
 pub fn resize_priority(pod: &Pod, allocated: &Pod, runtime: &PodRuntime) -> ResizePriority {
-    let (wanted, has) = (admit::requests(pod), admit::requests(allocated));
-    let is_increase = wanted.cpu_milli > has.cpu_milli || wanted.memory_bytes > has.memory_bytes;
+    let (requested, current) = (admit::requests(pod), admit::requests(allocated));
+    let is_increase =
+        requested.cpu_milli > current.cpu_milli || requested.memory_bytes > current.memory_bytes;
     let priority = pod.spec.as_ref().and_then(|it| it.priority);
     let since = runtime.pending.as_ref().map(|it| it.since);
     (
@@ -202,13 +203,13 @@ pub fn resize_priority(pod: &Pod, allocated: &Pod, runtime: &PodRuntime) -> Resi
 /// Returns a container's request and limit for one resource. The limit falls back to the pod-level one.
 fn request_and_limit(
     own: &ResourceRequirements,
-    whole: Option<&ResourceRequirements>,
+    pod_level: Option<&ResourceRequirements>,
     name: &str,
 ) -> (Option<Quantity>, Option<Quantity>) {
     let limit = |it: &ResourceRequirements| amount(it.limits.as_ref(), name);
     (
         amount(own.requests.as_ref(), name),
-        limit(own).or_else(|| whole.and_then(limit)),
+        limit(own).or_else(|| pod_level.and_then(limit)),
     )
 }
 
@@ -218,7 +219,7 @@ pub(crate) fn needs_restart(
     record: &ContainerRuntime,
     runtime: &PodRuntime,
 ) -> bool {
-    let (Some(still), Some(allocated)) = (&record.still, &runtime.allocated) else {
+    let (Some(old_resources), Some(allocated)) = (&record.still, &runtime.allocated) else {
         return false;
     };
     let Some(granted) = allocated.containers.get(&container.name) else {
@@ -230,7 +231,7 @@ pub(crate) fn needs_restart(
         .filter(|policy| policy.restart_policy == "RestartContainer")
         .any(|policy| {
             let name = policy.resource_name.as_str();
-            request_and_limit(still, before, name)
+            request_and_limit(old_resources, before, name)
                 != request_and_limit(granted, allocated.whole.as_ref(), name)
         })
 }
@@ -240,11 +241,11 @@ pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: 
     let Some(resizing) = &runtime.resizing else {
         return;
     };
-    let changes = matches!(
+    let sandbox_is_changing = matches!(
         runtime.sandbox,
         SandboxState::Creating | SandboxState::Removing
     );
-    if resizing.begun || changes {
+    if resizing.begun || sandbox_is_changing {
         return;
     }
     if let Some(failure) = &resizing.failure {
@@ -374,12 +375,12 @@ impl PodRuntime {
             .replace(requested.clone())
             .unwrap_or_default();
         for (name, record) in &mut self.containers {
-            let had = old.containers.get(name);
+            let previous = old.containers.get(name);
             if record.alive()
                 && record.still.is_none()
-                && (had != requested.containers.get(name) || old.whole != requested.whole)
+                && (previous != requested.containers.get(name) || old.whole != requested.whole)
             {
-                record.still = had.cloned();
+                record.still = previous.cloned();
             }
         }
         let before = self.resizing.take();
@@ -398,11 +399,11 @@ impl PodRuntime {
     pub(crate) fn observe_resized(
         &mut self,
         pod: &Pod,
-        done: Resized,
+        result: Resized,
         now: Timestamp,
     ) -> Option<EventRecord> {
         let granted = self.allocated.clone().unwrap_or_default();
-        for (name, attempt) in &done.containers {
+        for (name, attempt) in &result.containers {
             let Some(record) = self.containers.get_mut(name) else {
                 continue;
             };
@@ -413,22 +414,22 @@ impl PodRuntime {
                 continue;
             };
             if running == attempt {
-                let has = done.allocation.containers.get(name);
-                record.still = has
+                let current = result.allocation.containers.get(name);
+                record.still = current
                     .filter(|it| granted.containers.get(name) != Some(*it))
                     .cloned();
             }
         }
         let resizing = self.resizing.as_mut()?;
         resizing.begun = false;
-        if done.allocation != granted {
+        if result.allocation != granted {
             // A newer resize was admitted in the meantime and still has to be applied.
             return None;
         }
-        resizing.widened |= done.widened;
+        resizing.widened |= result.widened;
         let generation = resizing.generation;
         let reported = |error: Option<&str>| summary(pod, &granted, generation, error);
-        if let Some(error) = done.error {
+        if let Some(error) = result.error {
             let before = resizing.failure.as_ref();
             let new = before.is_none_or(|it| it.message != error);
             let event = new.then(|| {
@@ -444,8 +445,8 @@ impl PodRuntime {
             return event;
         }
         resizing.failure = None;
-        let over = done.last && !self.containers.values().any(|it| it.has_old_resources());
-        over.then(|| {
+        let is_complete = result.last && !self.containers.values().any(|it| it.has_old_resources());
+        is_complete.then(|| {
             let message = format!("Pod resize completed: {}", reported(None));
             self.resizing = None;
             EventRecord::normal("ResizeCompleted", message, None)

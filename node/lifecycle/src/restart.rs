@@ -20,12 +20,19 @@ pub(crate) fn has_rule(containers: &[SpecContainer]) -> bool {
 
 impl PodRuntime {
     /// Triggers a restart of all containers if this exit matches a rule. Call it before the exit is recorded.
-    pub(crate) fn restart_all_after(&mut self, pod: &Pod, name: &str, ended: u32, exit_code: i32) {
+    pub(crate) fn restart_all_after(
+        &mut self,
+        pod: &Pod,
+        name: &str,
+        exited_attempt: u32,
+        exit_code: i32,
+    ) {
         let containers = spec::containers(pod);
-        let own = containers.iter().find(|it| it.container.name == name);
-        let rule_action = own.and_then(|it| spec::matching_rule_action(&it.container, exit_code));
+        let exited = containers.iter().find(|it| it.container.name == name);
+        let rule_action =
+            exited.and_then(|it| spec::matching_rule_action(&it.container, exit_code));
         let record = self.container(name);
-        let is_current = matches!(record.instance, Instance::Starting { attempt } | Instance::Running { attempt, .. } if attempt == ended);
+        let is_current = matches!(record.instance, Instance::Starting { attempt } | Instance::Running { attempt, .. } if attempt == exited_attempt);
         // In these cases the node stopped the container itself, so rules do not apply.
         let is_expected = record.replace
             || self.restarting.is_some()

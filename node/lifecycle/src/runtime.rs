@@ -226,7 +226,7 @@ pub struct ContainerRuntime {
     pub back_off_told: bool,
     /// True if the container has passed its postStart hook and startup probe at least once in this sandbox.
     pub was_started: bool,
-    /// The resources that the running container still has, if the node has since allocated different ones.
+    /// The old resources that the running container still has after the node allocated different ones in a resize.
     pub still: Option<ResourceRequirements>,
 }
 
@@ -308,8 +308,8 @@ pub struct PodRuntime {
     /// The pod's address in the secondary IP family, if any.
     #[serde(rename = "ipv6")]
     pub second_ip: Option<String>,
-    /// Init, app and ephemeral containers by name. The values are boxed because a `BTreeMap` node allocates eleven
-    /// slots, and most pods have one container.
+    /// Init, app and ephemeral containers by name. The values are boxed to save memory, because a `BTreeMap` node
+    /// allocates space for eleven values and most pods have one container.
     pub containers: BTreeMap<String, Box<ContainerRuntime>>,
     /// The cause, while all containers are being stopped for `RestartAllContainers`.
     pub restarting: Option<String>,

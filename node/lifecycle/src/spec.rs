@@ -48,7 +48,8 @@ pub fn containers(pod: &Pod) -> Vec<SpecContainer> {
         });
     }
     for container in spec.ephemeral_containers.iter().flatten() {
-        // The two types have the same JSON except for `targetContainerName`, which is not needed here.
+        // Convert through JSON: `EphemeralContainer` and `Container` differ only in `targetContainerName`, which is not
+        // needed here.
         let converted = serde_json::to_value(container)
             .ok()
             .and_then(|json| Container::read(json).ok());
@@ -93,12 +94,12 @@ pub(crate) fn matching_rule_action(container: &Container, exit_code: i32) -> Opt
 
 /// Returns true if the pod uses ResourceClaims (DRA).
 pub(crate) fn has_claims(pod: &Pod) -> bool {
-    let mut own = pod
+    let mut claims = pod
         .spec
         .iter()
         .flat_map(|it| it.resource_claims.iter().flatten());
     let mut status = pod.status.iter();
-    own.next().is_some() || status.any(|it| it.extended_resource_claim_status.is_some())
+    claims.next().is_some() || status.any(|it| it.extended_resource_claim_status.is_some())
 }
 
 /// Returns true if a container that exited with this code is restarted.

@@ -16,12 +16,12 @@ pub(crate) const RUNTIME_SCHEME: &str = "trireme://";
 
 /// Truncates a timestamp to whole seconds, the precision of the API.
 pub(crate) fn api_time(at: Timestamp) -> Time {
-    let whole = at.round(
+    let truncated = at.round(
         TimestampRound::new()
             .smallest(Unit::Second)
             .mode(RoundMode::Floor),
     );
-    Time(whole.unwrap_or(at))
+    Time(truncated.unwrap_or(at))
 }
 
 /// Returns the container's `started` status. For a sidecar, it also allows the next init container to start.
@@ -72,7 +72,7 @@ fn waiting(reason: &str, message: Option<String>) -> ContainerState {
     }
 }
 
-/// Returns the waiting state of a container that is held up by a backoff or a failure, if it is.
+/// Returns the waiting state of a container that is blocked by a backoff or a failure, or `None` if it is not blocked.
 fn blocked_state(
     pod: &Pod,
     found: &SpecContainer,
@@ -97,8 +97,8 @@ fn blocked_state(
     let image = container.image.as_deref().unwrap_or_default();
     match &record.image {
         ImageState::Failed(failure) if failure.reason == "ErrImagePull" => {
-            let shown = backoff::after_s(failure.at, backoff::PULL_ERROR_SHOWN_S);
-            if shown > now {
+            let error_shown_until = backoff::after_s(failure.at, backoff::PULL_ERROR_SHOWN_S);
+            if error_shown_until > now {
                 return Some(waiting("ErrImagePull", Some(failure.message.clone())));
             }
             let message = format!(
@@ -153,12 +153,12 @@ fn container_status(
         }
         (_, Some(exit)) => {
             let restarts = spec::should_restart(pod, found, exit.exit_code);
-            let again = !is_terminating && (restarts || record.replace || record.alive());
-            match blocked_state(pod, found, &record, now).filter(|_| again) {
+            let will_restart = !is_terminating && (restarts || record.replace || record.alive());
+            match blocked_state(pod, found, &record, now).filter(|_| will_restart) {
                 Some(state) => state,
-                // Do not report `terminated`. Under the container's restart policy, the API server would treat that
-                // state as final.
-                None if again && !restarts => waiting(default_reason, None),
+                // The container will be restarted although its restart policy does not require that. Report `waiting`,
+                // because the API server would treat `terminated` as final.
+                None if will_restart && !restarts => waiting(default_reason, None),
                 None => {
                     last_state = record.previous_exit.as_ref().map(terminated);
                     terminated(exit)
@@ -264,8 +264,8 @@ pub(crate) fn status(
             _ => "Pending",
         };
     }
-    // Clients treat an observed generation without a resize condition as applied, so omit it until the resize is
-    // evaluated.
+    // Clients conclude that a resize is applied if `observedGeneration` is current and there is no resize condition.
+    // Omit `observedGeneration` until the node has evaluated the resize.
     let is_observed = has_ended || !resize::awaits_admission(pod, runtime);
     // As with the kubelet, a rejected pod has no container statuses.
     let rejected = runtime.outcome.is_some() && runtime.containers.is_empty();

@@ -58,7 +58,7 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
             reason: text(status.and_then(|s| s.reason.as_ref())),
             message: text(status.and_then(|s| s.message.as_ref())),
         };
-        // The agent's own status for a finished pod also arrives here, and needs no termination.
+        // The agent itself sets a terminal phase when a pod finishes. Such a pod needs no termination.
         if !crate::phase::finished(pod, &spec::containers(pod), runtime) {
             begin(runtime, spec::grace_s(pod), Some(outcome), builder);
             return true;
@@ -122,7 +122,7 @@ pub(crate) fn plan(
     builder: &mut PlanBuilder,
 ) {
     let Some(termination) = &runtime.termination else {
-        return; // Termination has just started. The next plan continues it.
+        return; // Termination was started in this plan and is not recorded yet. The next plan continues it.
     };
     stop_all(
         containers,

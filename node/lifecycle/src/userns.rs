@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 /// Number of IDs per pod. Each range starts at a multiple of this, so ranges never overlap.
 pub const PER_POD: u32 = 65_536;
-/// The user whose subordinate IDs are used for pods. It is the kubelet's name, so that one line in `/etc/subuid` serves
-/// both.
+/// The user whose subordinate IDs are used for pods. The kubelet uses the same user name, so one line in `/etc/subuid`
+/// works for both the kubelet and this agent.
 const OWNER: &str = "kubelet";
 
 /// The host IDs that are available for pods, in ranges of [`PER_POD`].
@@ -79,20 +79,20 @@ impl IdRanges {
     }
 
     /// Returns the first UID of an unused range.
-    pub fn first_free(&self, taken: &BTreeSet<u32>) -> Option<u32> {
+    pub fn first_free(&self, in_use: &BTreeSet<u32>) -> Option<u32> {
         let all = (0..self.count).map(|index| self.first + index * PER_POD);
-        all.into_iter().find(|first| !taken.contains(first))
+        all.into_iter().find(|first| !in_use.contains(first))
     }
 }
 
 /// Returns the start and length of a user's single range. Lines have the format `name:first:length`.
 fn range_of(text: &str, name: &str) -> Result<Option<(u32, u32)>, String> {
     let lines = text.lines().filter_map(|line| line.split_once(':'));
-    let mut own = lines.filter(|(owner, _)| *owner == name);
-    let Some((_, range)) = own.next() else {
+    let mut entries = lines.filter(|(owner, _)| *owner == name);
+    let Some((_, range)) = entries.next() else {
         return Ok(None);
     };
-    if own.next().is_some() {
+    if entries.next().is_some() {
         return Err(format!("{name} has more than one range"));
     }
     let read = |text: &str| text.trim().parse::<u32>().ok();
@@ -111,14 +111,14 @@ mod tests {
     #[test]
     fn pods_get_distinct_ranges() {
         let ranges = IdRanges::read("", "root:1:2\n", 2).unwrap();
-        let mut taken = BTreeSet::new();
+        let mut in_use = BTreeSet::new();
         for expected in [Some(65_536), Some(131_072), None] {
-            let free = ranges.first_free(&taken);
+            let free = ranges.first_free(&in_use);
             assert_eq!(free, expected);
-            taken.extend(free);
+            in_use.extend(free);
         }
-        taken.remove(&65_536);
-        assert_eq!(ranges.first_free(&taken), Some(65_536));
+        in_use.remove(&65_536);
+        assert_eq!(ranges.first_free(&in_use), Some(65_536));
         let many = IdRanges::read("", "", u32::MAX).unwrap();
         assert_eq!(many.count, 65_534);
     }

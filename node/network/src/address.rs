@@ -100,8 +100,10 @@ impl<A: Address> AddressPool<A> {
 
     /// Returns the address at the same offset in the node's IPv6 pod CIDR, for dual-stack pods. It is unique because
     /// the pod's primary address is.
-    pub fn paired_ipv6(&self, own: A, range: Cidr<Ipv6Addr>) -> Option<Ipv6Addr> {
-        let offset = own.number().checked_sub(self.range.network().number())?;
+    pub fn paired_ipv6(&self, primary: A, range: Cidr<Ipv6Addr>) -> Option<Ipv6Addr> {
+        let offset = primary
+            .number()
+            .checked_sub(self.range.network().number())?;
         range.nth(u32::try_from(offset).ok()?)
     }
 
@@ -155,9 +157,10 @@ mod tests {
 
     #[test]
     fn new_pool_skips_existing_pods() {
-        let taken = Ipv4Addr::new(10, 42, 0, 5);
-        let mut pool = AddressPool::new(range("10.42.0.0/29"), [(taken, "a".to_owned())]).unwrap();
-        assert_eq!(pool.address_of("a"), Some(taken));
+        let existing = Ipv4Addr::new(10, 42, 0, 5);
+        let mut pool =
+            AddressPool::new(range("10.42.0.0/29"), [(existing, "a".to_owned())]).unwrap();
+        assert_eq!(pool.address_of("a"), Some(existing));
         assert_eq!(pool.allocate("b").unwrap(), Ipv4Addr::new(10, 42, 0, 6));
         assert_eq!(pool.allocate("c").unwrap(), Ipv4Addr::new(10, 42, 0, 2));
     }
@@ -168,8 +171,8 @@ mod tests {
         let ipv6_cidr: Cidr<Ipv6Addr> = "fd42:0:0:3::/64".parse().unwrap();
         let mut found = Vec::new();
         for pod in 0..pool.capacity() {
-            let own = pool.allocate(&pod.to_string()).unwrap();
-            found.push(pool.paired_ipv6(own, ipv6_cidr).unwrap());
+            let primary = pool.allocate(&pod.to_string()).unwrap();
+            found.push(pool.paired_ipv6(primary, ipv6_cidr).unwrap());
         }
         assert_eq!(found[0], "fd42:0:0:3::2".parse::<Ipv6Addr>().unwrap());
         found.sort();

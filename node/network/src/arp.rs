@@ -150,19 +150,19 @@ impl ArpSocket {
             // With protocol 0, the socket receives nothing until it is bound, so no packets from other interfaces are
             // queued.
             //
-            // SAFETY: plain system call.
+            // SAFETY: `socket` takes no pointers.
             let socket = unsafe { libc::socket(libc::AF_PACKET, kind, 0) };
             if socket < 0 {
                 return Err(io::Error::last_os_error());
             }
             // SAFETY: the descriptor was just created and has no other owner.
             let socket = unsafe { OwnedFd::from_raw_fd(socket) };
-            let own = link_address(link, [0; 6]);
+            let local_address = link_address(link, [0; 6]);
             // SAFETY: the address has the stated length and outlives the call.
             let bound = unsafe {
                 libc::bind(
                     socket.as_raw_fd(),
-                    (&raw const own).cast::<libc::sockaddr>(),
+                    (&raw const local_address).cast::<libc::sockaddr>(),
                     SOCKADDR_BYTES,
                 )
             };
@@ -178,20 +178,20 @@ impl ArpSocket {
 
     /// Returns the interface's current MAC address.
     pub fn hardware(&self) -> io::Result<MacAddress> {
-        let mut own = link_address(self.link, [0; 6]);
+        let mut local_address = link_address(self.link, [0; 6]);
         let mut length = SOCKADDR_BYTES;
         // SAFETY: the kernel writes at most `length` bytes, which is the size of the address.
-        let named = unsafe {
+        let result = unsafe {
             libc::getsockname(
                 self.socket.as_raw_fd(),
-                (&raw mut own).cast::<libc::sockaddr>(),
+                (&raw mut local_address).cast::<libc::sockaddr>(),
                 &raw mut length,
             )
         };
-        if named != 0 {
+        if result != 0 {
             return Err(io::Error::last_os_error());
         }
-        let [a, b, c, d, e, f, ..] = own.sll_addr;
+        let [a, b, c, d, e, f, ..] = local_address.sll_addr;
         Ok([a, b, c, d, e, f])
     }
 
@@ -221,7 +221,7 @@ impl ArpSocket {
 
     /// Returns the next valid ARP packet, or `None` if none is pending.
     pub fn receive(&self) -> io::Result<Option<Packet>> {
-        // Leave room for the padding of short Ethernet frames.
+        // The buffer is larger than an ARP packet, because short Ethernet frames are padded.
         let mut buffer = [0_u8; 64];
         loop {
             // SAFETY: the kernel writes at most `buffer.len()` bytes.

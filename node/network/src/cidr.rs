@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use crate::Address;
 
-/// An address with a prefix length, as in `10.42.1.0/24`. The host bits
-/// are kept, so `10.42.1.7/24` names both an address and its subnet.
+/// An address with a prefix length, as in `10.42.1.0/24`. The host bits are kept, so `10.42.1.7/24` identifies both an
+/// address and its subnet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cidr<A = Ipv4Addr> {
     address: A,
@@ -23,7 +23,7 @@ pub struct CidrError {
 }
 
 impl<A: Address> Cidr<A> {
-    /// Returns `None` if the prefix length exceeds the address size.
+    /// Creates a CIDR. Returns `None` if the prefix length exceeds the address size.
     pub fn new(address: A, prefix: u8) -> Option<Cidr<A>> {
         (prefix <= A::BITS).then_some(Cidr { address, prefix })
     }

@@ -15,8 +15,8 @@ const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
-/// `CTA_IP_V4_SRC` and `CTA_IP_V6_SRC`, then `CTA_IP_V4_DST` and `CTA_IP_V6_DST`. A tuple contains those of its IP
-/// family.
+/// Source and destination address attributes, each as `[IPv4, IPv6]`: `CTA_IP_V4_SRC`, `CTA_IP_V6_SRC`, `CTA_IP_V4_DST`
+/// and `CTA_IP_V6_DST`. A tuple contains only the attributes of its IP family.
 const CTA_IP_SRC: [u16; 2] = [1, 3];
 const CTA_IP_DST: [u16; 2] = [2, 4];
 const CTA_PROTO_NUM: u16 = 1;
@@ -108,25 +108,30 @@ struct Tuple<A> {
 }
 
 fn read_tuple<A: Address>(bytes: &[u8]) -> Option<Tuple<A>> {
-    let part = |wanted: u16| {
+    let part = |attribute_kind: u16| {
         attributes(bytes)
-            .find(|(kind, _)| *kind == wanted)
+            .find(|(kind, _)| *kind == attribute_kind)
             .map(|(_, value)| value)
     };
     let (addresses, ports) = (part(CTA_TUPLE_IP)?, part(CTA_TUPLE_PROTO)?);
-    let address = |wanted: [u16; 2]| {
-        let (_, value) = attributes(addresses).find(|(kind, _)| wanted.contains(kind))?;
+    let address = |attribute_kind: [u16; 2]| {
+        let (_, value) = attributes(addresses).find(|(kind, _)| attribute_kind.contains(kind))?;
         A::read(value)
     };
-    let number = |wanted: u16| {
+    let number = |attribute_kind: u16| {
         attributes(ports)
-            .find(|(kind, _)| *kind == wanted)
+            .find(|(kind, _)| *kind == attribute_kind)
             .map(|(_, value)| value)
     };
     if number(CTA_PROTO_NUM)?.first() != Some(&UDP) {
         return None;
     }
-    let port = |wanted: u16| number(wanted)?.try_into().ok().map(u16::from_be_bytes);
+    let port = |attribute_kind: u16| {
+        number(attribute_kind)?
+            .try_into()
+            .ok()
+            .map(u16::from_be_bytes)
+    };
     Some(Tuple {
         source: address(CTA_IP_SRC)?,
         destination: address(CTA_IP_DST)?,

@@ -107,8 +107,8 @@ pub(crate) fn change<A: Address>(
 
 /// Splits elements into non-empty runs that belong to one set and fit in one message.
 fn parts(elements: &[Element]) -> impl Iterator<Item = &[Element]> {
-    let of_one_set = elements.chunk_by(|one, next| one.set == next.set);
-    of_one_set.flat_map(|all| all.chunks(ELEMENTS_PER_MESSAGE))
+    let by_set = elements.chunk_by(|one, next| one.set == next.set);
+    by_set.flat_map(|all| all.chunks(ELEMENTS_PER_MESSAGE))
 }
 
 fn write(bytes: &mut Vec<u8>, element: &Element, with_data: bool) {

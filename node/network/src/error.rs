@@ -34,23 +34,26 @@ pub enum NetworkError {
     NoLink { name: String },
 
     /// An interface name that the kernel would reject.
-    #[error("invalid network interface name {name:?}: {why}")]
-    BadLinkName { name: String, why: &'static str },
+    #[error("invalid network interface name {name:?}: {reason}")]
+    BadLinkName { name: String, reason: &'static str },
 
     /// `nft` could not be run.
     #[error("cannot run nft (package nftables): {source}")]
     NftMissing { source: io::Error },
 
     /// `nft` rejected the ruleset.
-    #[error("nft rejected {what}: {stderr}")]
-    Nft { what: &'static str, stderr: String },
+    #[error("nft rejected {subject}: {stderr}")]
+    Nft {
+        subject: &'static str,
+        stderr: String,
+    },
 
     /// A CIDR is too small or otherwise unsuitable for its purpose.
-    #[error("{range} cannot be used as {usage}: {why}")]
+    #[error("{range} cannot be used as {usage}: {reason}")]
     Range {
         range: String,
         usage: &'static str,
-        why: &'static str,
+        reason: &'static str,
     },
 }
 

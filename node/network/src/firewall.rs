@@ -1,8 +1,8 @@
 //! Coexistence with the host firewall.
 //!
-//! Docker, ufw and firewalld drop forwarded traffic that is not theirs, and a packet accepted by one nftables table can
-//! still be dropped by another. Like kube-proxy, this module therefore adds rules that accept pod traffic to those
-//! tables.
+//! Docker, ufw and firewalld drop forwarded traffic by default, and a packet accepted by one nftables table can still
+//! be dropped by another. Like kube-proxy, this module therefore adds rules that accept pod traffic to the tables of
+//! those firewalls.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::Command;
@@ -84,8 +84,8 @@ pub fn withdraw_as(comment: &str) -> Result<(), NetworkError> {
         for chain in dropping_chains(family, &list(&["chains", family])?) {
             let Chain { table, name, .. } = &chain;
             let text = list(&["chain", family, table, name, "-a"])?;
-            let own = text.lines().filter(|line| line.contains(comment));
-            let handles = own.filter_map(|line| line.rsplit_once("# handle "));
+            let matching = text.lines().filter(|line| line.contains(comment));
+            let handles = matching.filter_map(|line| line.rsplit_once("# handle "));
             let rules: String = handles
                 .map(|(_, handle)| format!("delete rule {family} {table} {name} handle {handle}\n"))
                 .collect();
@@ -111,7 +111,7 @@ fn dropping_chains(family: &'static str, text: &str) -> Vec<Chain> {
     for line in text.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
-            ["table", of, name, "{"] if of == family => table = name,
+            ["table", table_family, name, "{"] if table_family == family => table = name,
             ["table", ..] => table = "",
             ["chain", name, "{"] => chain = name,
             ["type", "filter", "hook", hook @ ("forward" | "input"), ..] => {

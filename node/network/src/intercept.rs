@@ -106,18 +106,20 @@ impl Interception {
     pub fn from_annotations<'a>(
         get: impl Fn(&str) -> Option<&'a str>,
     ) -> Result<Interception, AnnotationError> {
-        let of = |name: &str| get(&format!("{PREFIX}{name}"));
+        let annotation = |name: &str| get(&format!("{PREFIX}{name}"));
         let ranges = |name: &str| {
             let mut ranges = Ranges::default();
-            list(name, of(name).unwrap_or_default(), |text| ranges.add(text))?;
+            list(name, annotation(name).unwrap_or_default(), |text| {
+                ranges.add(text)
+            })?;
             Ok(ranges)
         };
-        let ports = |name: &str| list(name, of(name).unwrap_or_default(), port);
-        let outbound_ranges = match of("includeOutboundIPRanges") {
+        let ports = |name: &str| list(name, annotation(name).unwrap_or_default(), port);
+        let outbound_ranges = match annotation("includeOutboundIPRanges") {
             None | Some("*") => None,
             Some(_) => Some(ranges("includeOutboundIPRanges")?),
         };
-        let inbound_ports = match of("includeInboundPorts") {
+        let inbound_ports = match annotation("includeInboundPorts") {
             None | Some("*") => None,
             Some(_) => Some(ports("includeInboundPorts")?),
         };
@@ -176,8 +178,8 @@ impl Interception {
         Vec::from(owners.map(|owner| format!("meta {owner} {PROXY_USER}")))
     }
 
-    /// Returns the nft script for one IP family. `own` selects that family's CIDRs.
-    fn script<A: Address>(&self, own: fn(&Ranges) -> &[Cidr<A>]) -> String {
+    /// Returns the nft script for one IP family. `select_family` selects that family's CIDRs.
+    fn script<A: Address>(&self, select_family: fn(&Ranges) -> &[Cidr<A>]) -> String {
         let mut script = format!(
             "table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{\n\tchain inbound {{\n\
              \t\ttype nat hook prerouting priority -100; policy accept;\n\
@@ -230,7 +232,7 @@ impl Interception {
             ));
         }
         // Use one rule per CIDR, because a set rejects overlapping ranges.
-        for range in own(&self.excluded_outbound_ranges) {
+        for range in select_family(&self.excluded_outbound_ranges) {
             rule(format!("ip daddr {} return", range.subnet()));
         }
         if !self.outbound_ports.is_empty() {
@@ -240,7 +242,7 @@ impl Interception {
         match &self.outbound_ranges {
             None => rule(format!("meta l4proto tcp redirect to :{OUTBOUND_PORT}")),
             Some(ranges) => {
-                for range in own(ranges) {
+                for range in select_family(ranges) {
                     let range = range.subnet();
                     rule(format!(
                         "ip daddr {range} meta l4proto tcp redirect to :{OUTBOUND_PORT}"
@@ -281,11 +283,13 @@ fn list<T>(
 }
 
 fn range<A: Address>(text: &str) -> Result<Cidr<A>, String> {
-    let whole = match text.contains('/') {
+    let with_prefix = match text.contains('/') {
         true => text.to_owned(),
         false => format!("{text}/{}", A::BITS),
     };
-    whole.parse().map_err(|error: CidrError| error.to_string())
+    with_prefix
+        .parse()
+        .map_err(|error: CidrError| error.to_string())
 }
 
 fn port(text: &str) -> Result<u16, String> {

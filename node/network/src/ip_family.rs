@@ -119,8 +119,8 @@ impl Address for Ipv4Addr {
 }
 
 /// IPv4-to-IPv6 substitutions for nft rules: keywords, and addresses with the same role in both families (loopback,
-/// link-local plus cluster DNS, the proxy's pass-through source, and the pod gateway). The leading spaces prevent
-/// matches within IPv4-mapped addresses from user-supplied objects.
+/// link-local plus cluster DNS, the proxy's pass-through source, and the pod gateway). The leading spaces keep a
+/// pattern from matching inside an IPv4-mapped address, such as `::ffff:127.0.0.1`, that comes from an API object.
 const IPV6_SUBSTITUTIONS: [(&str, &str); 11] = [
     ("table ip ", "table ip6 "),
     ("element ip ", "element ip6 "),

@@ -42,8 +42,8 @@ pub fn is_same(one: &Path, other: &Path) -> bool {
 /// Bind-mounts an existing namespace at `path`.
 pub fn bind(namespace: &Path, path: &Path) -> Result<(), NetworkError> {
     create_mount_point(path)?;
-    let nothing = None::<&str>;
-    mount(Some(namespace), path, nothing, MsFlags::MS_BIND, nothing)
+    let none = None::<&str>;
+    mount(Some(namespace), path, none, MsFlags::MS_BIND, none)
         .map_err(io::Error::from)
         .map_err(failed(path, "mount"))
 }
@@ -147,7 +147,7 @@ pub fn spawn_in_netns(command: &mut Command, path: &Path) -> Result<Child, Netwo
 /// it at `path` later has no effect.
 pub fn enter_before_exec(command: &mut Command, path: &Path) -> Result<(), NetworkError> {
     let namespace = open(path)?;
-    // SAFETY: setns is a plain system call, safe between fork and exec.
+    // SAFETY: the closure only calls `setns`, which is async-signal-safe and can run between fork and exec.
     unsafe {
         command.pre_exec(move || {
             setns(namespace.as_fd(), CloneFlags::CLONE_NEWNET).map_err(io::Error::from)
@@ -160,7 +160,7 @@ pub fn enter_before_exec(command: &mut Command, path: &Path) -> Result<(), Netwo
 pub(crate) fn set_sysctl(name: &str, value: &str) -> Result<(), NetworkError> {
     let path = PathBuf::from("/proc/sys").join(name);
     // Skip the write if the value is already set, because `/proc/sys` may be read-only.
-    if fs::read_to_string(&path).is_ok_and(|now| now.trim() == value) {
+    if fs::read_to_string(&path).is_ok_and(|current| current.trim() == value) {
         return Ok(());
     }
     fs::write(&path, value).map_err(|source| NetworkError::Sysctl {

@@ -351,14 +351,14 @@ impl Netlink {
         address: Cidr<A>,
         scope: AddressScope,
     ) -> Result<(), NetworkError> {
-        let own: IpAddr = address.address().into();
+        let local: IpAddr = address.address().into();
         let mut message = AddressMessage::default();
         message.header.family = AddressFamily::from(A::FAMILY);
         message.header.prefix_len = address.prefix();
         message.header.scope = scope;
         message.header.index = index;
-        message.attributes.push(AddressAttribute::Address(own));
-        message.attributes.push(AddressAttribute::Local(own));
+        message.attributes.push(AddressAttribute::Address(local));
+        message.attributes.push(AddressAttribute::Local(local));
         let last: IpAddr = address.last().into();
         match last {
             IpAddr::V4(last) if address.prefix() < 31 => {
@@ -615,7 +615,7 @@ fn tolerate(result: Result<(), NetworkError>, codes: &[i32]) -> Result<(), Netwo
 
 /// Validates a network interface name against the kernel's rules.
 pub(crate) fn check_link_name(name: &str) -> Result<(), NetworkError> {
-    let why = if name.is_empty() {
+    let reason = if name.is_empty() {
         "it is empty"
     } else if name.len() > 15 {
         "it is longer than 15 bytes"
@@ -624,12 +624,12 @@ pub(crate) fn check_link_name(name: &str) -> Result<(), NetworkError> {
         || name.contains(char::is_whitespace)
         || name.starts_with('.')
     {
-        "it contains '/', ':', a space, or starts with '.'"
+        "it contains '/', ':' or whitespace, or starts with '.'"
     } else {
         return Ok(());
     };
     Err(NetworkError::BadLinkName {
         name: name.to_owned(),
-        why,
+        reason,
     })
 }

@@ -176,7 +176,7 @@ impl PodNetwork {
         pod_uid: &str,
         addresses: &Addresses,
     ) -> Result<(), NetworkError> {
-        let name = fresh_link_name();
+        let name = new_link_name();
         let number = addresses.ipv4().map(Address::number);
         let number = number.or(addresses.ipv6().map(Address::number));
         let [.., a, b, c, d] = number.unwrap_or_default().to_be_bytes();
@@ -340,9 +340,9 @@ fn add_default_route<A: Address>(
     gateway: A,
 ) -> Result<(), NetworkError> {
     pod.add_neighbour(link, gateway, NODE_MAC, false)?;
-    let everywhere = Cidr::new(A::from_number(0), 0).expect("0 is a valid prefix length");
+    let default_destination = Cidr::new(A::from_number(0), 0).expect("0 is a valid prefix length");
     let route = Route {
-        destination: everywhere,
+        destination: default_destination,
         gateway: Some(gateway),
         link,
     };
@@ -367,7 +367,7 @@ fn read_alias(link: &Link) -> Option<(&str, Addresses)> {
 
 /// Returns a new interface name. The kernel keeps a deleted veth's name for about 30 ms, so a name derived from the pod
 /// UID would conflict when its network is recreated.
-fn fresh_link_name() -> String {
+fn new_link_name() -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let now_ms = SystemTime::now()
@@ -380,7 +380,8 @@ fn fresh_link_name() -> String {
 /// Returns the MTU of the interface that has the default route.
 pub(crate) fn uplink_mtu() -> Result<Option<u32>, NetworkError> {
     let mut netlink = Netlink::open()?;
-    // Look up documentation addresses, which are certain to be remote.
+    // Find the default route by looking up addresses from the documentation ranges (RFC 5737 and RFC 3849), which are
+    // not expected on a local network.
     let link = match netlink.route_to(Ipv4Addr::new(198, 51, 100, 1))? {
         Some(route) => route.link,
         None => match netlink.route_to(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)) {

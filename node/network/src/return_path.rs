@@ -2,12 +2,12 @@
 //!
 //! A node uses its own address as the source of NodePort, load balancer and host-to-ClusterIP connections, so that
 //! NetworkPolicy and applications see the same client in every topology. The main routing table would send the pod's
-//! reply to that address over the plain network, with the pod's address as source, and a router that checks source
-//! addresses drops it.
+//! reply to that address over the underlay network, with the pod's address as source, and a router that checks source
+//! addresses would drop it.
 //!
-//! The service table therefore sets [`MARK`] on replies of connections that were addressed to a pod, and a routing
-//! rule looks marked packets up in [`TABLE`], which routes each VXLAN peer's address into the tunnel. All other
-//! traffic between nodes stays on the plain network. Only the pod's node takes part, so the peer may run any release.
+//! The Service table therefore sets [`MARK`] on replies of connections that were addressed to a pod, and a routing rule
+//! looks marked packets up in [`TABLE`], which routes each VXLAN peer's address into the tunnel. All other traffic
+//! between nodes stays on the underlay network. Only the pod's node needs this setup, so the peer may run any release.
 
 use std::net::Ipv4Addr;
 
@@ -30,8 +30,9 @@ pub(crate) fn sync<A: Address>(
     if routes.is_empty() {
         return clear::<A>(netlink);
     }
-    // The rule comes first: a kernel without policy routing rejects it, but would add the routes to the main table.
-    // It matches on the source because the outer VXLAN packet inherits the mark and must not enter the tunnel again.
+    // Add the routing rule before the routes: a kernel without policy routing rejects the rule, but would add the
+    // routes to the main table. The rule matches on the source address because the outer VXLAN packet inherits the mark
+    // and must not enter the tunnel again.
     netlink.add_rule(pod_cidr, MARK, TABLE)?;
     if A::FAMILY == Ipv4Addr::FAMILY {
         // Packets from the tunnel are marked too. With this setting the reverse-path filter uses the mark, finds the

@@ -217,7 +217,8 @@ impl NodeRoutes {
                 report.added += 1;
             }
         }
-        // Pod-to-pod traffic does not depend on this, so a failure does not make the node's network unavailable.
+        // Pod-to-pod traffic does not depend on the return routes, so a failure here does not mark the node's network
+        // as unavailable.
         if let Err(error) = return_path::sync(netlink, local.pod_cidr, &return_routes) {
             tracing::warn!(%error, "failed to route replies through VXLAN; Services may be unreachable from other subnets");
         }
@@ -248,10 +249,10 @@ impl NodeRoutes {
         peer: &Peer<'_, A>,
     ) -> Result<(Route<A>, RouteDetail<A>), NetworkError> {
         let destination = peer.pod_cidr.subnet();
-        let invalid = |why| NetworkError::Range {
+        let invalid = |reason| NetworkError::Range {
             range: destination.to_string(),
             usage: "a peer's pod CIDR",
-            why,
+            reason,
         };
         if destination.contains(local.pod_cidr.network())
             || local.pod_cidr.contains(destination.network())

@@ -102,7 +102,8 @@ pub fn add_address<A: Address>(
         gateway,
         link: link.index,
     };
-    // Add it as a static route, so that the node's agent does not treat it as its own and remove it.
+    // Add the default route as a static route, so that the node agent does not treat it as one of its own routes and
+    // remove it.
     let detail = RouteDetail {
         foreign: true,
         ..RouteDetail::default()
@@ -146,11 +147,12 @@ pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, Ne
     // bridge, so that traffic to another node's pods is not masqueraded.
     let mut netlink = Netlink::open()?;
     let neighbour = A::from_number(subnet.last().number().saturating_sub(1));
-    let own = match netlink.route_to(neighbour)? {
+    let bridge = match netlink.route_to(neighbour)? {
         Some(route) if route.gateway.is_none() => netlink.link_by_index(route.link)?,
         _ => None,
     };
-    let not_bridge = own.map_or_else(String::new, |link| format!("oifname != \"{}\" ", link.name));
+    let not_bridge =
+        bridge.map_or_else(String::new, |link| format!("oifname != \"{}\" ", link.name));
     nft::apply(
         "the uplink masquerade rules",
         &A::translate_rules(format!(

@@ -157,11 +157,11 @@ fn pods_resolve_through_node_dns() {
         response.metadata.truncation && length <= 512 && response.answers.len() > 20,
         "{length}"
     );
-    let mut roomy = many.clone();
+    let mut with_edns = many.clone();
     let mut edns = Edns::new();
     edns.set_max_payload(4096);
-    roomy.set_edns(edns);
-    let (response, length) = exchange(&roomy);
+    with_edns.set_edns(edns);
+    let (response, length) = exchange(&with_edns);
     assert!(
         response.metadata.truncation && length > 512 && length <= 1232 && response.edns.is_some(),
         "{length}"
@@ -225,7 +225,9 @@ fn pods_resolve_through_node_dns() {
                 "{text}"
             );
         }
-        Err(error) => eprintln!("without busybox: {error}"),
+        Err(error) => {
+            eprintln!("skipping the nslookup check, because busybox failed to start: {error}")
+        }
     }
     stop.send(()).unwrap();
     server.join().unwrap();

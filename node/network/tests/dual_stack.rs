@@ -180,9 +180,9 @@ fn both_pod_addresses_are_usable_immediately() {
     node.run(PodNetwork::forward_ipv6).unwrap();
     let (a, b) = (pod(&node, 0, 2), pod(&node, 0, 3));
     // The address is usable immediately, without duplicate address detection or neighbor discovery.
-    let shown = stdout_of(&a, "ip", "-6 address show dev eth0");
-    assert!(shown.contains("fd42::2/128"), "{shown}");
-    assert!(!shown.contains("tentative"), "{shown}");
+    let output = stdout_of(&a, "ip", "-6 address show dev eth0");
+    assert!(output.contains("fd42::2/128"), "{output}");
+    assert!(!output.contains("tentative"), "{output}");
     serve(&b, 8080, "b");
     let call_b = |address: &str| call(&a, address, 8080).unwrap();
     assert_eq!(call_b("fd42::3"), ("b".into(), "fd42::2".into()));
@@ -212,7 +212,7 @@ fn cross_node_ipv6_works_with_or_without_node_ipv6() {
         assert_eq!(from(&two.one.namespace), ("b".into(), "fd42::1".into()));
     };
     assert_connectivity();
-    // Send several packets, of which the first exceed the VXLAN MTU.
+    // Send enough data for several full-sized packets. The first packets exceed the VXLAN MTU.
     let large = run_in(&b, || TcpListener::bind("[::]:9000"));
     let large = large.unwrap().unwrap();
     let sink = thread::spawn(move || {
@@ -261,14 +261,15 @@ fn services_route_to_ipv6_endpoints() {
     }
     let all = ["fd42::3", "fd42::4", "fd42:0:0:1::2"];
     let mut kernel = rules(0);
-    let mut sync = |wanted: &[ServiceRule<Ipv6Addr>]| two.one.run(|| kernel.sync(wanted)).unwrap();
+    let mut sync =
+        |expected: &[ServiceRule<Ipv6Addr>]| two.one.run(|| kernel.sync(expected)).unwrap();
     let web = ServiceRule {
         node_port: Some(30080),
         external_ips: vec![ip6("2001:db8::7")],
         ..service("fd43::10", &all)
     };
     assert!(sync(&[web]).rebuilt);
-    // 300 connections over 3 endpoints: 100 each, within five standard deviations (one is 8.2).
+    // Each of the 3 endpoints should get about 100 of the 300 connections. Allow five standard deviations of 8.2.
     let counts = count(&a, "fd43::10", 80, 300);
     let even = counts.values().all(|count| (59..=141).contains(count));
     assert!(counts.len() == 3 && even, "{counts:?}");
@@ -301,10 +302,10 @@ fn services_route_to_ipv6_endpoints() {
             ..service("fd43::10", &all)
         }]);
         let address = "[fd99::2]:80".parse().unwrap();
-        let tried = run_in(&two.outside, || {
+        let result = run_in(&two.outside, || {
             TcpStream::connect_timeout(&address, DENIED_TIMEOUT)
         });
-        tried.unwrap().is_ok()
+        result.unwrap().is_ok()
     };
     assert!(guarded("fd99::/64"));
     assert!(!guarded("2001:db8::/32"));
@@ -336,7 +337,7 @@ fn ipv6_session_affinity() {
         counts.into_keys().next().unwrap()
     };
     let mut kernel = rules(0);
-    let mut sync = |wanted| two.one.run(|| kernel.sync(&[wanted])).unwrap();
+    let mut sync = |expected| two.one.run(|| kernel.sync(&[expected])).unwrap();
     sync(sticky(&["fd42::3", "fd42::4"]));
     let first = endpoint_seen();
     // Reordering the endpoints changes their indexes, but not the affinity.
@@ -344,7 +345,7 @@ fn ipv6_session_affinity() {
     assert_eq!(endpoint_seen(), first);
     // Affinity survives a table rebuild by a restarted agent.
     let mut kernel = rules(0);
-    let mut sync = |wanted| two.one.run(|| kernel.sync(&[wanted])).unwrap();
+    let mut sync = |expected| two.one.run(|| kernel.sync(&[expected])).unwrap();
     assert!(sync(sticky(&["fd42::3", "fd42::4"])).rebuilt);
     assert_eq!(endpoint_seen(), first);
     // A client whose endpoint is removed gets another one and stays with it.
@@ -383,8 +384,8 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
     };
     let mut kernel = rules(0);
     let mut sync = |endpoint: &str| {
-        let wanted = echo(endpoint);
-        two.one.run(|| kernel.sync(&[wanted])).unwrap()
+        let expected = echo(endpoint);
+        two.one.run(|| kernel.sync(&[expected])).unwrap()
     };
     // The client keeps its source port, so its conntrack entry would never expire.
     let client = open_udp(&a, 0);
@@ -417,10 +418,10 @@ fn policies_are_enforced_for_ipv6() {
     let address = |pod: usize| ip6(&format!("fd42::{}", pod + 2));
     let reaches = |from: usize, to: usize| {
         let to: SocketAddr = (address(to), 8080).into();
-        let tried = run_in(&pods[from], || {
+        let result = run_in(&pods[from], || {
             TcpStream::connect_timeout(&to, DENIED_TIMEOUT)
         });
-        tried.unwrap().is_ok()
+        result.unwrap().is_ok()
     };
     let to_b = |peers: Peers<Ipv6Addr>| Policies {
         chains: vec![PolicyChain {
@@ -453,8 +454,8 @@ fn policies_are_enforced_for_ipv6() {
         node.run(|| kernel.sync(&policies)).unwrap();
         for from in 0..3 {
             for to in 0..3 {
-                let wanted = policies.allows(address(from), address(to), Protocol::Tcp, 8080);
-                assert_eq!(reaches(from, to), wanted, "{from} to {to}: {policies:#?}");
+                let expected = policies.allows(address(from), address(to), Protocol::Tcp, 8080);
+                assert_eq!(reaches(from, to), expected, "{from} to {to}: {policies:#?}");
             }
         }
     }

@@ -87,7 +87,7 @@ fn ipv6_only_pods_connect_through_vxlan() {
     assert_eq!(from(&a), ("b".into(), "fd42::2".into()));
     assert_eq!(from(&one.namespace), ("b".into(), "fd42::1".into()));
 
-    // Send several packets, of which the first exceed the VXLAN MTU.
+    // Send enough data for several full-sized packets. The first packets exceed the VXLAN MTU.
     let large = run_in(&b, || TcpListener::bind("[::]:9000"))
         .unwrap()
         .unwrap();

@@ -54,11 +54,11 @@ impl Rng {
 
     fn peers(&mut self) -> Peers {
         let ranges = ["0.0.0.0/0", "10.42.0.0/16", "10.42.0.2/31", "10.42.0.3/32"];
-        let block = |of: &mut Rng| {
-            let except = (0..of.below(3)).map(|_| cidr(ranges[1 + of.below(3)]));
+        let block = |rng: &mut Rng| {
+            let except = (0..rng.below(3)).map(|_| cidr(ranges[1 + rng.below(3)]));
             Block {
                 except: except.collect(),
-                range: cidr(ranges[of.below(4)]),
+                range: cidr(ranges[rng.below(4)]),
             }
         };
         Peers {
@@ -68,21 +68,21 @@ impl Rng {
     }
 
     fn policies(&mut self) -> Policies {
-        let allowance = |of: &mut Rng| AllowRule {
-            peers: (of.below(4) > 0).then(|| of.peers()),
-            ports: (of.below(3) > 0).then(|| (0..=of.below(3)).map(|_| of.port()).collect()),
+        let allow_rule = |rng: &mut Rng| AllowRule {
+            peers: (rng.below(4) > 0).then(|| rng.peers()),
+            ports: (rng.below(3) > 0).then(|| (0..=rng.below(3)).map(|_| rng.port()).collect()),
         };
-        let policy = |of: &mut Rng| Policy {
-            pods: of.pods(),
-            allowed: (0..of.below(3)).map(|_| allowance(of)).collect(),
+        let policy = |rng: &mut Rng| Policy {
+            pods: rng.pods(),
+            allowed: (0..rng.below(3)).map(|_| allow_rule(rng)).collect(),
         };
-        let gates = [Direction::Ingress, Direction::Egress].map(|direction| PolicyChain {
+        let chains = [Direction::Ingress, Direction::Egress].map(|direction| PolicyChain {
             direction,
             policies: (0..self.below(4)).map(|_| policy(self)).collect(),
         });
-        let port = |of: &mut Rng, pod| (address(pod), PORTS[of.below(3)]);
+        let port = |rng: &mut Rng, pod| (address(pod), PORTS[rng.below(3)]);
         Policies {
-            chains: gates.into(),
+            chains: chains.into(),
             groups: (0..2).map(|_| self.pods()).collect(),
             ports: (0..2)
                 .map(|_| (0..3).map(|pod| port(self, pod)).collect())
@@ -126,8 +126,8 @@ fn kernel_matches_reference_model() {
     let mut kernel = PolicyRules::default();
     let (mut allowed, mut denied) = (0, 0);
     for seed in 0..100 {
-        let mut numbers = Rng(seed);
-        let mut policies = numbers.policies();
+        let mut rng = Rng(seed);
+        let mut policies = rng.policies();
         // Later steps keep the rules and change only the pods, which are set elements.
         for step in 0..3 {
             let report = node.run(|| kernel.sync(&policies)).unwrap();
@@ -147,10 +147,10 @@ fn kernel_matches_reference_model() {
                     received.insert(byte[0] as usize);
                 }
                 for from in 0..3 {
-                    let wanted = policies.allows(address(from), to, Protocol::Udp, port);
-                    let what = format!("seed {seed}.{step}: {from} to {to}:{port}");
-                    assert_eq!(received.contains(&from), wanted, "{what}: {policies:#?}");
-                    *(if wanted { &mut allowed } else { &mut denied }) += 1;
+                    let expected = policies.allows(address(from), to, Protocol::Udp, port);
+                    let case = format!("seed {seed}.{step}: {from} to {to}:{port}");
+                    assert_eq!(received.contains(&from), expected, "{case}: {policies:#?}");
+                    *(if expected { &mut allowed } else { &mut denied }) += 1;
                 }
             }
             if step == 0 {
@@ -161,11 +161,11 @@ fn kernel_matches_reference_model() {
                 continue;
             }
             for group in &mut policies.groups {
-                *group = numbers.pods();
+                *group = rng.pods();
             }
-            let gates = policies.chains.iter_mut();
-            for policy in gates.flat_map(|gate| gate.policies.iter_mut().skip(1)) {
-                policy.pods = numbers.pods();
+            let chains = policies.chains.iter_mut();
+            for policy in chains.flat_map(|chain| chain.policies.iter_mut().skip(1)) {
+                policy.pods = rng.pods();
             }
         }
     }
@@ -209,11 +209,11 @@ fn deny_egress(pod: &str) -> PolicyChain {
 
 fn blocked(from: &Path, address: &str, port: u16) -> bool {
     let address = (ip(address), port).into();
-    let tried = run_in(from, || {
+    let result = run_in(from, || {
         TcpStream::connect_timeout(&address, DENIED_TIMEOUT)
     })
     .unwrap();
-    matches!(tried, Err(error) if error.kind() == std::io::ErrorKind::TimedOut)
+    matches!(result, Err(error) if error.kind() == std::io::ErrorKind::TimedOut)
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn service_traffic_is_filtered_by_client_address() {
     let mut lab = Lab::new();
     let node = node(&mut lab);
     let outside = lab.host("outside", "br0", "10.99.0.50/24", None);
-    let stranger = lab.host("stranger", "br0", "10.99.0.51/24", None);
+    let other_host = lab.host("stranger", "br0", "10.99.0.51/24", None);
     let (a, b) = (node.pod("a", "10.42.0.2"), node.pod("b", "10.42.0.3"));
     serve_tcp(&a, 8080, "a");
     serve_tcp(&b, 8080, "b");
@@ -258,16 +258,16 @@ fn service_traffic_is_filtered_by_client_address() {
     };
     node.run(|| services.sync(&[web])).unwrap();
     let mut kernel = PolicyRules::default();
-    let mut sync = |gates: Vec<PolicyChain>| {
+    let mut sync = |chains: Vec<PolicyChain>| {
         let policies = Policies {
-            chains: gates,
+            chains,
             ..Policies::default()
         };
         node.run(|| kernel.sync(&policies)).unwrap()
     };
     assert!(sync(vec![ingress_from("10.42.0.3", &["10.99.0.50/32"])]).rebuilt);
     assert_eq!(call(&outside, "10.99.0.2", 30080).unwrap().0, "b");
-    assert!(blocked(&stranger, "10.99.0.2", 30080));
+    assert!(blocked(&other_host, "10.99.0.2", 30080));
     assert!(blocked(&a, "10.43.0.10", 80));
     assert!(blocked(&a, "10.42.0.3", 8080));
     // The pod can always be reached from itself and from its node.

@@ -58,13 +58,13 @@ fn load_balancer_source_ranges_are_enforced() {
     let two = two_nodes();
     let mut kernel = rules(&two.first, "10.42.0.0/24");
     let mut sync = |sources: &[&str]| {
-        let wanted = ServiceRule {
+        let desired = ServiceRule {
             external_ips: vec![two.first.node_ip],
             restricted_ips: vec![two.first.node_ip],
             sources: sources.iter().map(|range| cidr(range)).collect(),
             ..service("web", "10.43.0.10", &[("10.42.0.3", true)])
         };
-        two.first.run(|| kernel.sync(&[wanted])).unwrap()
+        two.first.run(|| kernel.sync(&[desired])).unwrap()
     };
     let reaches = || call(&two.outside, "10.99.0.2", 80).is_ok();
     sync(&[]);
@@ -162,7 +162,7 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     }
     let two = two_nodes();
     let mut kernel = rules(&two.first, "10.42.0.0/24");
-    let mut sync = |wanted: &[ServiceRule]| two.first.run(|| kernel.sync(wanted)).unwrap();
+    let mut sync = |desired: &[ServiceRule]| two.first.run(|| kernel.sync(desired)).unwrap();
     let all = [
         ("10.42.0.3", true),
         ("10.42.0.4", true),
@@ -171,7 +171,7 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     let report = sync(&[service("web", "10.43.0.10", &all)]);
     assert!(report.rebuilt);
     assert_eq!(report.conflicts, Vec::<String>::new());
-    // 300 connections over 3 endpoints: 100 each, within five standard deviations (one is 8.2).
+    // Each of the 3 endpoints should get about 100 of the 300 connections. Allow five standard deviations of 8.2.
     for from in [&two.a, &two.first.namespace] {
         let counts = count(from, "10.43.0.10", 80, 300);
         assert_eq!(counts.len(), 3, "{counts:?}");
@@ -304,7 +304,7 @@ fn session_affinity_survives_scaling() {
         node_port: Some(30080),
         ..service("sticky", "10.43.0.11", endpoints)
     };
-    let mut sync = |wanted: ServiceRule| two.first.run(|| kernel.sync(&[wanted])).unwrap();
+    let mut sync = |desired: ServiceRule| two.first.run(|| kernel.sync(&[desired])).unwrap();
     let endpoint_seen = |from: &Path, address: &str, port: u16| {
         let counts = count(from, address, port, 10);
         assert_eq!(counts.len(), 1, "{counts:?}");
@@ -323,7 +323,7 @@ fn session_affinity_survives_scaling() {
     assert!(sync(sticky(&many, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
     let mut kernel = rules(&two.first, "10.42.0.0/24");
-    let mut sync = |wanted: ServiceRule| two.first.run(|| kernel.sync(&[wanted])).unwrap();
+    let mut sync = |desired: ServiceRule| two.first.run(|| kernel.sync(&[desired])).unwrap();
     assert!(sync(sticky(&rotated, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
     // A client whose endpoint is removed immediately gets another one and stays with it.
@@ -332,15 +332,15 @@ fn session_affinity_survives_scaling() {
         "c" => "10.42.0.4",
         _ => "10.42.1.2",
     };
-    let mut left = all.to_vec();
-    left.retain(|(address, _)| *address != address_of(&first.0));
-    sync(sticky(&left, 100));
+    let mut remaining = all.to_vec();
+    remaining.retain(|(address, _)| *address != address_of(&first.0));
+    sync(sticky(&remaining, 100));
     let second = inside();
     assert_ne!(second, first.0);
     sync(sticky(&all, 1));
     assert_eq!(inside(), second);
     // A client that is idle for longer than the timeout gets a new random endpoint.
-    let remembered = || {
+    let has_affinity_entry = || {
         let map = ["list", "map", "ip", "trireme", "affinity"];
         let listed = two
             .first
@@ -348,14 +348,14 @@ fn session_affinity_survives_scaling() {
         let text = String::from_utf8_lossy(&listed.unwrap().stdout).into_owned();
         text.contains("10.42.0.2 . 10.43.0.11")
     };
-    assert!(remembered());
-    while remembered() {
+    assert!(has_affinity_entry());
+    while has_affinity_entry() {
         std::thread::yield_now();
     }
     let third = inside();
-    // One random choice among three may repeat the previous endpoint, but forty will not.
+    // One random choice among three endpoints may repeat the previous one, but forty in a row practically cannot.
     let changed = (0..40).any(|_| {
-        while remembered() {
+        while has_affinity_entry() {
             std::thread::yield_now();
         }
         inside() != third
@@ -404,8 +404,8 @@ fn host_ports_apply_only_to_node_addresses() {
         ..pod("service", "10.42.0.4")
     };
     serve_tcp(&two.second.namespace, 81, "two");
-    let wanted = [anywhere, here, inside, service];
-    two.first.run(|| kernel.sync(&wanted)).unwrap();
+    let desired = [anywhere, here, inside, service];
+    two.first.run(|| kernel.sync(&desired)).unwrap();
     let seen = |from: &Path, address: &str, port: u16| call(from, address, port).unwrap();
     for address in ["10.99.0.2", "10.99.0.77"] {
         let found = seen(&two.outside, address, 80);
@@ -500,10 +500,10 @@ fn node_ports_serve_external_clients() {
         .run(|| at_one.sync(&[at(&web, "10.42.0.0/24")]))
         .unwrap();
     let address = (ip("10.99.0.2"), 30080).into();
-    let tried = run_in(&two.outside, || {
+    let result = run_in(&two.outside, || {
         TcpStream::connect_timeout(&address, Duration::from_secs(1))
     });
-    let error = tried.unwrap().unwrap_err();
+    let error = result.unwrap().unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
     // The node and its pods cannot try another node, so they reach the remote endpoint.
     for affinity in [Affinity::None, Affinity::ClientIp { timeout_s: 60 }] {
@@ -517,10 +517,10 @@ fn node_ports_serve_external_clients() {
         }
         let seen = call(&two.first.namespace, "10.99.0.2", 30080).unwrap();
         assert_eq!(seen, ("d".into(), "10.99.0.2".into()));
-        let tried = run_in(&two.outside, || {
+        let result = run_in(&two.outside, || {
             TcpStream::connect_timeout(&address, Duration::from_millis(200))
         });
-        assert!(tried.unwrap().is_err());
+        assert!(result.unwrap().is_err());
     }
 }
 

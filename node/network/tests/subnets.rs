@@ -89,8 +89,8 @@ fn service<A: Address>(cluster_ip: A, node_port: u16, endpoint: Endpoint<A>) -> 
     }
 }
 
-/// Services of one family, all with an endpoint on node 1. Port 80 is an ordinary Service with a load balancer,
-/// 81 has `externalTrafficPolicy: Local`, 82 sends a large reply, and 83 is served from the host network.
+/// Returns Services of one IP family, all with an endpoint on node 1. Port 80 is an ordinary Service with a load
+/// balancer, 81 has `externalTrafficPolicy: Local`, 82 sends a large reply, and 83 is served from the host network.
 fn services<A: Address>(
     [cluster_ip, balancer, pod, host]: [A; 4],
     local: bool,
@@ -212,10 +212,10 @@ impl Subnets {
         assert!(counter.contains("packets 0 "), "{counter}");
     }
 
-    /// Checks every path to node 1, with the client address that the server sees.
+    /// Checks every path to node 1, and the client address that the server sees on each.
     fn assert_reachable(&self) {
         let (client, node, pod) = (&self.client, &self.nodes[0].namespace, &self.pods[0]);
-        for (from, address, port, seen) in [
+        for (from, address, port, expected_client) in [
             (client, "10.98.0.2", 30080, "10.98.0.2"),
             (client, "10.98.1.2", 30080, "10.98.1.2"),
             (client, "192.0.2.7", 80, "10.98.0.2"),
@@ -242,7 +242,11 @@ impl Subnets {
         ] {
             let reply = call(from, address, port).map_err(|error| error.to_string());
             let reply = reply.map(|(_, client)| client);
-            assert_eq!(reply.as_deref(), Ok(seen), "{from:?} to {address} {port}");
+            assert_eq!(
+                reply.as_deref(),
+                Ok(expected_client),
+                "{from:?} to {address} {port}"
+            );
         }
         self.assert_no_leak();
     }
@@ -303,7 +307,7 @@ fn replies_to_any_source_address_of_a_node_use_the_tunnel() {
         nft insert rule inet router prerouting ip saddr 10.43.0.10 accept";
     shell(&subnets.lab.machine, exempt);
     assert!(call(&subnets.client, "10.43.0.10", 80).is_ok());
-    // Packets for a pod that no longer exists do not follow the default route.
+    // Packets for a deleted pod must not follow the default route.
     let client = bind(node, (Ipv4Addr::UNSPECIFIED, 0).into());
     client.send_to(b"?", "10.42.1.99:53").unwrap();
     assert!(call(node, "10.42.1.2", 8080).is_ok());
@@ -360,10 +364,10 @@ fn routing_rules_are_removed_with_the_last_peer_and_on_leave() {
     let subnets = Subnets::new();
     let state = |node: &Node| {
         let script = "ip -4 rule; ip -6 rule; ip route show table all";
-        let shown = shell(&node.namespace, script);
+        let output = shell(&node.namespace, script);
         (
-            shown.matches("lookup 84").count(),
-            shown.matches("table 84").count(),
+            output.matches("lookup 84").count(),
+            output.matches("table 84").count(),
         )
     };
     let [first, second] = &subnets.nodes;

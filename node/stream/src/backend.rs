@@ -28,7 +28,7 @@ pub struct StreamOptions {
     pub tty: bool,
 }
 
-/// An exec or attach request selects no stream.
+/// Error for an exec or attach request that selects no stream. The message is Kubernetes' own.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("you must specify at least 1 of stdin, stdout, stderr")]
 pub struct NoStreams;

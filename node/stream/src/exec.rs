@@ -70,7 +70,7 @@ pub fn serve_exec<B, E: ExecBackend>(
         Err(rejection) => return rejection,
     };
     if !sessions.has_capacity() {
-        return upgrade::too_many();
+        return upgrade::too_many_sessions_response();
     }
     match transport {
         Transport::WebSocket => {
@@ -220,13 +220,16 @@ pub(crate) async fn run<E: ExecBackend>(
         } = process;
         let progress = AtomicU64::new(0);
         let input = async {
-            tokio::join!(pump_in(stdin, process_stdin), pump_sizes(resize, sizes));
+            tokio::join!(
+                copy_stdin(stdin, process_stdin),
+                forward_resizes(resize, sizes)
+            );
             std::future::pending::<()>().await;
         };
         let output = async {
             tokio::join!(
-                pump_out(process_stdout, stdout.as_ref(), &progress),
-                pump_out(process_stderr, stderr.as_ref(), &progress)
+                copy_output(process_stdout, stdout.as_ref(), &progress),
+                copy_output(process_stderr, stderr.as_ref(), &progress)
             );
         };
         let ended = async {
@@ -274,7 +277,7 @@ pub(crate) async fn run<E: ExecBackend>(
     }
 }
 
-async fn pump_in(from: Option<mpsc::Receiver<Bytes>>, to: Option<Writer>) {
+async fn copy_stdin(from: Option<mpsc::Receiver<Bytes>>, to: Option<Writer>) {
     let (Some(mut from), Some(mut to)) = (from, to) else {
         return;
     };
@@ -291,7 +294,10 @@ async fn pump_in(from: Option<mpsc::Receiver<Bytes>>, to: Option<Writer>) {
     let _ = to.shutdown().await;
 }
 
-async fn pump_sizes(from: Option<mpsc::Receiver<Bytes>>, to: Option<mpsc::Sender<TerminalSize>>) {
+async fn forward_resizes(
+    from: Option<mpsc::Receiver<Bytes>>,
+    to: Option<mpsc::Sender<TerminalSize>>,
+) {
     let (Some(mut from), Some(to)) = (from, to) else {
         return;
     };
@@ -300,24 +306,24 @@ async fn pump_sizes(from: Option<mpsc::Receiver<Bytes>>, to: Option<mpsc::Sender
         buffer.extend_from_slice(&data);
         let mut sizes = serde_json::Deserializer::from_slice(&buffer).into_iter::<TerminalSize>();
         let mut newest = None;
-        let mut whole = 0;
-        let mut broken = false;
+        let mut parsed_count = 0;
+        let mut malformed = false;
         for size in sizes.by_ref() {
             match size {
                 Ok(size) => newest = Some(size),
                 Err(error) => {
-                    broken = !error.is_eof();
+                    malformed = !error.is_eof();
                     break;
                 }
             }
-            whole += 1;
+            parsed_count += 1;
         }
-        let read = if whole > 0 || broken {
+        let read = if parsed_count > 0 || malformed {
             sizes.byte_offset()
         } else {
             0
         };
-        if broken || buffer.len() - read > MAX_RESIZE_BYTES {
+        if malformed || buffer.len() - read > MAX_RESIZE_BYTES {
             buffer.clear();
         } else {
             buffer.drain(..read);
@@ -329,7 +335,7 @@ async fn pump_sizes(from: Option<mpsc::Receiver<Bytes>>, to: Option<mpsc::Sender
     }
 }
 
-async fn pump_out(from: Option<Reader>, to: Option<&Outgoing>, progress: &AtomicU64) {
+async fn copy_output(from: Option<Reader>, to: Option<&Outgoing>, progress: &AtomicU64) {
     let Some(mut from) = from else { return };
     let mut buffer = BytesMut::new();
     loop {

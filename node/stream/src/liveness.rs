@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Idle timeout while closing. A peer that is still reading buffered data sends pings or window updates more often than
-/// this. Closing earlier would lose the data that it has not read.
+/// Idle timeout for a closing connection. A peer that is still reading buffered data sends pings or window updates more
+/// often than this. Dropping the connection earlier would lose the data that the peer has not read.
 const CLOSE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time of the last message received from the peer.
@@ -58,7 +58,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waits_while_peer_is_active() {
         let liveness = Liveness::default();
-        let begin = Instant::now();
+        let start = Instant::now();
         let reading = async {
             for _ in 0..10 {
                 tokio::time::sleep(CLOSE_IDLE_TIMEOUT / 2).await;
@@ -67,6 +67,6 @@ mod tests {
             std::future::pending().await
         };
         liveness.until_idle(reading).await;
-        assert_eq!(begin.elapsed().as_secs(), CLOSE_IDLE_TIMEOUT.as_secs() * 6);
+        assert_eq!(start.elapsed().as_secs(), CLOSE_IDLE_TIMEOUT.as_secs() * 6);
     }
 }

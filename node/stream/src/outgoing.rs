@@ -7,7 +7,7 @@ use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
 use crate::spdy::StreamSender;
 
-/// The client disconnected or reset the stream.
+/// Error returned when the client has disconnected or reset the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StreamClosed;
 
@@ -43,8 +43,8 @@ impl Outgoing {
                 messages,
             } => {
                 let encoded = base64::engine::general_purpose::STANDARD.encode(&data);
-                let sign = char::from(b'0' + number);
-                let text = Utf8Bytes::from(format!("{sign}{encoded}"));
+                let channel_prefix = char::from(b'0' + number);
+                let text = Utf8Bytes::from(format!("{channel_prefix}{encoded}"));
                 messages
                     .send(Message::Text(text))
                     .await

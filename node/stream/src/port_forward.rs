@@ -22,7 +22,7 @@ use crate::sessions::Sessions;
 use crate::upgrade::{
     self, Transport, accept_spdy, accept_websocket, header_values, negotiate, reject_protocol,
 };
-use crate::websocket::Multiplex;
+use crate::websocket::Multiplexer;
 use crate::{Body, PortForwardBackend, spdy, websocket};
 
 const SPDY_PROTOCOLS: &[&str] = &["portforward.k8s.io"];
@@ -38,8 +38,9 @@ const PAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of incomplete stream pairs. Clients create their pairs one at a time.
 const MAX_UNPAIRED: usize = 64;
 const CHUNK_BYTES: usize = 32 * 1024;
-/// How long a connection whose pod does not read may block the other connections of its session before it is closed.
-/// Kubernetes clients have no per-stream flow control, so the session can only wait for that connection or drop it.
+/// How long a forwarded connection may block the session's other connections, because the pod does not read its data,
+/// before it is closed. Kubernetes clients have no per-stream flow control, so the session can only wait for that
+/// connection or drop it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Identifies the pod in error messages.
@@ -63,7 +64,7 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
         Err(rejection) => return rejection,
     };
     if !sessions.has_capacity() {
-        return upgrade::too_many();
+        return upgrade::too_many_sessions_response();
     }
     let (header, supported) = match transport {
         Transport::WebSocket => (SEC_WEBSOCKET_PROTOCOL, WEBSOCKET_PROTOCOLS),
@@ -145,7 +146,7 @@ async fn serve_channels<Io, P>(
     Io: AsyncRead + AsyncWrite + Unpin + Send,
     P: PortForwardBackend,
 {
-    let mut wire = Multiplex::new(protocol);
+    let mut wire = Multiplexer::new(protocol);
     let mut pairs = Vec::new();
     for (index, port) in (0u8..).zip(ports) {
         pairs.push(Pair {
@@ -304,13 +305,14 @@ impl Unpaired {
 
     fn expire(&mut self) -> Vec<spdy::Stream> {
         let now = Instant::now();
-        let late: Vec<String> = self
+        let expired: Vec<String> = self
             .waiting
             .iter()
             .filter(|(_, (_, since, ..))| *since + PAIR_TIMEOUT <= now)
             .map(|(request, _)| request.clone())
             .collect();
-        late.into_iter()
+        expired
+            .into_iter()
             .filter_map(|request| self.waiting.remove(&request))
             .flat_map(|(_, _, data, error)| [data, error])
             .flatten()
@@ -321,7 +323,8 @@ impl Unpaired {
 /// Copies the client's data to the pod, then closes that direction.
 ///
 /// # Errors
-/// The pod's error, or `TimedOut` if the connection is stalled while others of its session are `open`.
+/// Returns the error from writing to the pod, or `TimedOut` if the pod stops reading while the session has other
+/// connections. `open` counts the session's connections.
 async fn copy_to_pod(
     mut input: mpsc::Receiver<Bytes>,
     mut pod: impl AsyncWrite + Unpin,
@@ -362,7 +365,7 @@ async fn forward<P: PortForwardBackend>(
         data,
         error,
     } = pair;
-    let failed = match backend.connect(port).await {
+    let failure = match backend.connect(port).await {
         Ok(stream) => {
             let (mut from_pod, to_pod) = tokio::io::split(stream);
             let inward = copy_to_pod(input, to_pod, open);
@@ -394,12 +397,14 @@ async fn forward<P: PortForwardBackend>(
                     Err(error) => Err(error),
                 },
             };
-            // Over SPDY no error is reported: kubectl would close the session's other connections too.
+            // Over SPDY, do not report a connection error on the error stream, because kubectl would then close the
+            // session's other connections too.
             match result {
                 Ok(()) => None,
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                     tracing::warn!(pod = options.pod, port, %error, "closed a stalled port-forward connection");
-                    // A WebSocket channel has no other way to signal its end.
+                    // A single WebSocket channel cannot be closed, so an error message is the only way to signal its
+                    // end.
                     matches!(data, Outgoing::Channel { .. }).then(|| error.to_string())
                 }
                 Err(error) => {
@@ -410,7 +415,7 @@ async fn forward<P: PortForwardBackend>(
         }
         Err(error) => Some(error.to_string()),
     };
-    if let Some(reason) = failed {
+    if let Some(reason) = failure {
         let message = format!(
             "error forwarding port {port} to pod {}, uid {}: {reason}",
             options.pod, options.uid

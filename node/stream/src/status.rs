@@ -1,4 +1,4 @@
-//! Encodes the exit status that a session sends on its error stream.
+//! Encodes the exit status that a session sends on its error stream. The messages are the same as the kubelet's.
 
 use bytes::Bytes;
 use serde_json::json;

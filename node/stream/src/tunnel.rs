@@ -29,7 +29,7 @@ where
         );
     }
     if !sessions.has_capacity() {
-        return upgrade::too_many();
+        return upgrade::too_many_sessions_response();
     }
     let upgraded = hyper::upgrade::on(&mut request);
     sessions.spawn(async move {

@@ -22,16 +22,16 @@ pub(crate) enum Transport {
     Spdy,
 }
 
-/// Returns the transport that the request wants to upgrade to, or a 400 response.
+/// Returns the transport that the request's `Upgrade` header selects, or a 400 response.
 pub(crate) fn transport(headers: &HeaderMap) -> Result<Transport, Response<Body>> {
     let connection =
         header_values(headers, &CONNECTION).any(|word| word.eq_ignore_ascii_case("upgrade"));
-    let wanted =
+    let requests_upgrade_to =
         |name: &str| header_values(headers, &UPGRADE).any(|word| word.eq_ignore_ascii_case(name));
-    if connection && wanted("websocket") {
+    if connection && requests_upgrade_to("websocket") {
         return Ok(Transport::WebSocket);
     }
-    if connection && wanted("SPDY/3.1") {
+    if connection && requests_upgrade_to("SPDY/3.1") {
         return Ok(Transport::Spdy);
     }
     Err(error_response(
@@ -85,7 +85,7 @@ pub(crate) fn accept_websocket(
             "Sec-WebSocket-Key is missing or not 16 bytes in base64",
         ));
     };
-    let mut response = switching("websocket");
+    let mut response = switching_protocols("websocket");
     let accept = derive_accept_key(key);
     if let Ok(accept) = HeaderValue::from_str(&accept) {
         response.headers_mut().insert(SEC_WEBSOCKET_ACCEPT, accept);
@@ -101,7 +101,7 @@ pub(crate) fn accept_websocket(
 }
 
 pub(crate) fn accept_spdy(protocol: &str) -> Response<Body> {
-    let mut response = switching("SPDY/3.1");
+    let mut response = switching_protocols("SPDY/3.1");
     if let Ok(protocol) = HeaderValue::from_str(protocol)
         && !protocol.is_empty()
     {
@@ -110,7 +110,7 @@ pub(crate) fn accept_spdy(protocol: &str) -> Response<Body> {
     response
 }
 
-fn switching(to: &'static str) -> Response<Body> {
+fn switching_protocols(to: &'static str) -> Response<Body> {
     let mut response = Response::new(Full::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response
@@ -122,7 +122,7 @@ fn switching(to: &'static str) -> Response<Body> {
     response
 }
 
-/// Returns the error response for a client that offers no supported protocol.
+/// Returns the error response for a client that offers no supported protocol, with Kubernetes' message.
 pub(crate) fn reject_protocol(
     transport: Transport,
     offered: &[&str],
@@ -164,7 +164,7 @@ pub(crate) fn error_response(code: StatusCode, reason: &str, message: &str) -> R
     response
 }
 
-pub(crate) fn too_many() -> Response<Body> {
+pub(crate) fn too_many_sessions_response() -> Response<Body> {
     error_response(
         StatusCode::TOO_MANY_REQUESTS,
         "TooManyRequests",

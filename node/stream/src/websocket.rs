@@ -64,7 +64,7 @@ where
     } else {
         StatusFormat::Text
     };
-    let mut wire = Multiplex::new(protocol);
+    let mut wire = Multiplexer::new(protocol);
     let channels = Channels {
         stdin: options.stdin.then(|| wire.incoming(STDIN)),
         resize: options.tty.then(|| wire.incoming(RESIZE)),
@@ -89,7 +89,7 @@ where
 }
 
 /// Multiplexes numbered channels over one WebSocket. Each message starts with its channel number.
-pub(crate) struct Multiplex {
+pub(crate) struct Multiplexer {
     base64: bool,
     /// True if the client can close individual channels (protocol v5).
     supports_close: bool,
@@ -99,10 +99,10 @@ pub(crate) struct Multiplex {
     disconnected: CancellationToken,
 }
 
-impl Multiplex {
-    pub fn new(protocol: &str) -> Multiplex {
+impl Multiplexer {
+    pub fn new(protocol: &str) -> Multiplexer {
         let (messages, queued) = mpsc::channel(QUEUED_MESSAGES);
-        Multiplex {
+        Multiplexer {
             base64: protocol.contains("base64"),
             supports_close: protocol == "v5.channel.k8s.io",
             inputs: BTreeMap::new(),
@@ -137,7 +137,7 @@ impl Multiplex {
     where
         Io: AsyncRead + AsyncWrite + Unpin + Send,
     {
-        let Multiplex {
+        let Multiplexer {
             base64,
             supports_close: closes,
             mut inputs,

@@ -222,8 +222,8 @@ impl Api {
         command
     }
 
-    /// Runs kubectl, retrying on a client race: up to version 1.32, it may read before creating its streams and then
-    /// logs that it discarded the data.
+    /// Runs kubectl, and retries if it hits a race in kubectl 1.32 and earlier: the client may read data before it has
+    /// created its streams, and then discards the data and logs "Unknown stream id".
     fn run(&self, client: &Client, arguments: &[&str], input: &[u8]) -> Output {
         loop {
             let output = self.run_once(client, arguments, input);

@@ -45,8 +45,8 @@ pub struct LbContext<'a> {
     pub omit_canary: bool,
     /// Maximum number of times that selection is repeated when it returns a host to avoid.
     pub max_reselections: u32,
-    /// If set, previously attempted priorities are avoided, and that set is updated after every this many attempts
-    /// (`previous_priorities`).
+    /// If set to `n`, the priorities of previously attempted hosts are avoided, and the set of avoided priorities is
+    /// updated every `n` attempts (Envoy's `previous_priorities`).
     pub avoid_priorities_every: Option<u32>,
 }
 

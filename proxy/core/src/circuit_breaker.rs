@@ -1,8 +1,8 @@
-//! Circuit breakers: per-priority limits on connections, pending requests, active requests and retries. A limit admits
-//! while current < max, like Envoy's `ResourceLimit`.
+//! Circuit breakers: per-priority limits on connections, pending requests, active requests and retries. Like Envoy's
+//! `ResourceLimit`, a limit admits new work while the current count is below the maximum.
 //!
-//! Admission returns a [`Permit`] that releases its slot when dropped, so a cancelled or failed request cannot leak
-//! one. The counters are atomic: all workers share one circuit breaker per cluster and together never exceed a limit.
+//! Admission returns a [`Permit`] that releases its slot when dropped, so a cancelled or failed request cannot leak a
+//! slot. The counters are atomic: all workers share one circuit breaker per cluster and together never exceed a limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -154,8 +154,8 @@ impl CircuitBreaker {
         Some(self.permit(priority, resource))
     }
 
-    /// Acquires a slot regardless of the limit. A pool without connections may always open one, because its pending
-    /// requests would otherwise wait forever.
+    /// Acquires a slot regardless of the limit. A connection pool that has no connections may always open one, because
+    /// its pending requests would otherwise wait forever.
     pub fn force_acquire(&self, priority: Priority, resource: Resource) -> Permit {
         self.counts
             .counter(priority, resource)

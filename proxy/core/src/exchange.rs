@@ -93,8 +93,8 @@ struct ActiveAttempt {
     /// Set once the attempt has been assigned to a connection.
     lease: Option<Lease>,
     attached_at: Option<Nanos>,
-    per_try: Option<Nanos>,
-    stream: Option<Nanos>,
+    per_try_deadline: Option<Nanos>,
+    stream_deadline: Option<Nanos>,
     last_activity: Nanos,
 }
 
@@ -112,7 +112,7 @@ struct Forwarding {
     current: Option<ActiveAttempt>,
     /// The host of the most recent attempt for which one was selected.
     last_host: Option<Arc<Host>>,
-    global: Option<Nanos>,
+    route_deadline: Option<Nanos>,
     set_cookies: Vec<HeaderValue>,
     /// Whether the request body is buffered for another attempt.
     buffers_body: bool,
@@ -131,17 +131,17 @@ pub struct Exchange {
     upgrade: Option<Box<str>>,
     /// The request's random value, which decides fractional matches and weighted clusters.
     random_value: u64,
-    began: Nanos,
-    began_unix_nanos: u64,
+    started_at: Nanos,
+    start_unix_nanos: u64,
     matched_route: Option<MatchedRoute>,
     needs_tls: bool,
     stage: Stage,
     forwarding: Option<Box<Forwarding>>,
     request_ended: Option<Nanos>,
-    response_began: Option<Nanos>,
+    response_started_at: Option<Nanos>,
     ended: Option<Nanos>,
     last_activity: Nanos,
-    idle: Option<Duration>,
+    idle_timeout: Option<Duration>,
     stream_deadline: Option<Nanos>,
     request_deadline: Option<Nanos>,
     flags: Flags,

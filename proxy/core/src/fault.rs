@@ -7,9 +7,9 @@ use std::time::Duration;
 use rand_core::RngCore;
 
 use crate::config::{FaultAbort, FaultDelay, FaultPolicy, Fraction};
+use crate::decimal::parse_number;
 use crate::head::RequestHead;
 use crate::route::matches_header;
-use crate::text::parse_number;
 
 const DELAY: &str = "x-envoy-fault-delay-request";
 const DELAY_PERCENTAGE: &str = "x-envoy-fault-delay-request-percentage";
@@ -68,13 +68,13 @@ pub fn applies(
         && policy
             .upstream_cluster
             .as_deref()
-            .is_none_or(|wanted| cluster == Some(wanted))
+            .is_none_or(|expected| cluster == Some(expected))
         && (policy.downstream_nodes.is_empty()
             || head.first(DOWNSTREAM_NODE).is_some_and(|node| {
                 policy
                     .downstream_nodes
                     .iter()
-                    .any(|wanted| &**wanted == node)
+                    .any(|expected| &**expected == node)
             }))
         && policy
             .headers

@@ -14,27 +14,27 @@ pub struct Headers(Vec<(HeaderName, HeaderValue)>);
 /// A header lookup key: a `HeaderName` or a case-insensitive string.
 pub trait Key {
     /// Returns true if this key refers to `name`.
-    fn is(&self, name: &HeaderName) -> bool;
+    fn matches_name(&self, name: &HeaderName) -> bool;
 }
 
 impl Key for HeaderName {
     #[inline]
-    fn is(&self, name: &HeaderName) -> bool {
+    fn matches_name(&self, name: &HeaderName) -> bool {
         self == name
     }
 }
 
 impl Key for str {
     #[inline]
-    fn is(&self, name: &HeaderName) -> bool {
+    fn matches_name(&self, name: &HeaderName) -> bool {
         self.eq_ignore_ascii_case(name.as_str())
     }
 }
 
 impl<K: Key + ?Sized> Key for &K {
     #[inline]
-    fn is(&self, name: &HeaderName) -> bool {
-        (**self).is(name)
+    fn matches_name(&self, name: &HeaderName) -> bool {
+        (**self).matches_name(name)
     }
 }
 
@@ -117,8 +117,11 @@ impl Headers {
 
     /// Returns all values of a header, in order.
     pub fn get_all<K: Key>(&self, key: K) -> impl Iterator<Item = &HeaderValue> {
-        let named = self.0.iter().filter(move |(name, _)| key.is(name));
-        named.map(|(_, value)| value)
+        let matching = self
+            .0
+            .iter()
+            .filter(move |(name, _)| key.matches_name(name));
+        matching.map(|(_, value)| value)
     }
 
     /// Returns true if the header is present.
@@ -151,8 +154,8 @@ impl Headers {
     }
 
     /// Removes all headers whose name matches the predicate.
-    pub fn remove_all(&mut self, unwanted: impl Fn(&HeaderName) -> bool) {
-        self.0.retain(|(name, _)| !unwanted(name));
+    pub fn remove_all(&mut self, should_remove: impl Fn(&HeaderName) -> bool) {
+        self.0.retain(|(name, _)| !should_remove(name));
     }
 
     /// Adds `others`, replacing any existing values of the same names.
@@ -162,7 +165,9 @@ impl Headers {
     }
 
     fn position(&self, from: usize, key: &impl Key) -> Option<usize> {
-        let after = self.0[from..].iter().position(|(name, _)| key.is(name))?;
+        let after = self.0[from..]
+            .iter()
+            .position(|(name, _)| key.matches_name(name))?;
         Some(from + after)
     }
 

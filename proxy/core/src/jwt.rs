@@ -40,8 +40,8 @@ pub fn authenticate(
     unix_s: u64,
 ) -> Result<bool, JwtError> {
     for issuer in &rules.issuers {
-        let of_claims = issuer.claim_headers.iter().map(|(name, _)| name);
-        for name in of_claims.chain(&issuer.payload_header) {
+        let claim_headers = issuer.claim_headers.iter().map(|(name, _)| name);
+        for name in claim_headers.chain(&issuer.payload_header) {
             head.headers.remove(name);
         }
     }
@@ -84,7 +84,7 @@ impl Verifier<'_> {
         match requirement {
             Requirement::Issuer(issuer) => self.verify_tokens(std::slice::from_ref(issuer), false),
             Requirement::All(all) => all.iter().try_for_each(|it| self.verify_requirement(it)),
-            Requirement::Any(some) => self.verify_any(some),
+            Requirement::Any(requirements) => self.verify_any(requirements),
             Requirement::AllowMissing | Requirement::AllowMissingOrFailed => {
                 match self.verify_tokens(
                     self.issuers,
@@ -97,10 +97,10 @@ impl Verifier<'_> {
         }
     }
 
-    /// Evaluates a `requires_any` list. If it has strict requirements, the lenient ones only determine which of their
-    /// failures are tolerated.
-    fn verify_any(&mut self, some: &[Requirement]) -> Result<(), JwtError> {
-        let strict = some.iter().filter(|it| {
+    /// Evaluates a `requires_any` list. If the list contains requirements other than `AllowMissing` and
+    /// `AllowMissingOrFailed`, those two only determine which failures of the other requirements are tolerated.
+    fn verify_any(&mut self, requirements: &[Requirement]) -> Result<(), JwtError> {
+        let strict = requirements.iter().filter(|it| {
             !matches!(
                 it,
                 Requirement::AllowMissing | Requirement::AllowMissingOrFailed
@@ -111,7 +111,8 @@ impl Verifier<'_> {
             let Err(error) = self.verify_requirement(requirement) else {
                 return Ok(());
             };
-            // A missing token or an unknown issuer is the least specific error, so keep any other.
+            // A missing token and an unknown issuer are the least specific errors, so they do not replace a more
+            // specific error from an earlier requirement.
             if !matches!(error, JwtError::Missing | JwtError::Issuer)
                 || matches!(reported_error, None | Some(JwtError::Missing))
             {
@@ -120,12 +121,14 @@ impl Verifier<'_> {
         }
         match (
             reported_error,
-            some.contains(&Requirement::AllowMissingOrFailed),
+            requirements.contains(&Requirement::AllowMissingOrFailed),
         ) {
             (None, true) => self.verify_requirement(&Requirement::AllowMissingOrFailed),
             (None, false) => self.verify_requirement(&Requirement::AllowMissing),
             (Some(_), true) => Ok(()),
-            (Some(JwtError::Missing), _) if some.contains(&Requirement::AllowMissing) => Ok(()),
+            (Some(JwtError::Missing), _) if requirements.contains(&Requirement::AllowMissing) => {
+                Ok(())
+            }
             (Some(error), _) => Err(error),
         }
     }
@@ -200,9 +203,9 @@ fn verify_token<'a>(
         Some(token) => token,
         None => Arc::new(parse::parse_token(text)?),
     };
-    let named = |name: Option<&str>| issuers.clone().find(|it| it.name.as_deref() == name);
-    let issuer = named(token.issuer())
-        .or_else(|| named(None))
+    let by_name = |name: Option<&str>| issuers.clone().find(|it| it.name.as_deref() == name);
+    let issuer = by_name(token.issuer())
+        .or_else(|| by_name(None))
         .ok_or(JwtError::Issuer)?;
     parse::check_validity_period(&token, unix_s, issuer.clock_skew_s)?;
     parse::check_audience(&token, &issuer.audiences)?;
@@ -237,7 +240,7 @@ fn extract_token(location: &TokenLocation, head: &RequestHead) -> Option<String>
             let mut cookies = line
                 .split(';')
                 .filter_map(|it| it.trim_start().split_once('='));
-            let (_, value) = cookies.find(|(named, _)| *named == &**name)?;
+            let (_, value) = cookies.find(|(by_name, _)| *by_name == &**name)?;
             Some(value.trim_matches('"').to_owned())
         }),
     }

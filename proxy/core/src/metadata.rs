@@ -15,7 +15,7 @@ impl Metadata {
     /// Sets a value, replacing any previous value for the same filter and key.
     pub fn set(&mut self, filter: &'static str, key: Arc<str>, value: Arc<Value>) {
         self.0
-            .retain(|(of, named, _)| *of != filter || *named != key);
+            .retain(|(entry_filter, entry_key, _)| *entry_filter != filter || *entry_key != key);
         self.0.push((filter, key, value));
     }
 
@@ -26,7 +26,7 @@ impl Metadata {
         let (.., value) = self
             .0
             .iter()
-            .find(|(of, key, _)| key == first && *of == filter)?;
+            .find(|(entry_filter, key, _)| key == first && *entry_filter == filter)?;
         rest.iter()
             .try_fold(&**value, |value, key| value.get(&**key))
     }
@@ -91,7 +91,7 @@ impl ValueMatch {
             ValueMatch::Element(expected) => value
                 .as_array()
                 .is_some_and(|list| list.iter().any(|it| expected.matches(it))),
-            ValueMatch::OneOf(some) => some.iter().any(|it| it.matches(value)),
+            ValueMatch::OneOf(conditions) => conditions.iter().any(|it| it.matches(value)),
         }
     }
 }

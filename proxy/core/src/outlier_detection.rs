@@ -336,7 +336,8 @@ impl Detector {
         } else {
             state.ejected + 1
         };
-        // Checks 100 × (ejected + 1) / hosts ≤ cap without rounding.
+        // Checks that 100 × (ejected + 1) / hosts ≤ `max_ejection_percent`. Both sides are multiplied by the host count
+        // to avoid rounding.
         let mut allowed = 100 * u64::from(counted) <= cap * state.hosts.len() as u64;
         if self.config.always_eject_one_host {
             allowed |= state.ejected == 0;
@@ -350,7 +351,7 @@ impl Detector {
         }
         state.ejected += 1;
         Counters::add(&self.counters.enforced, reason);
-        // Envoy counts jitter in whole milliseconds.
+        // The jitter is a whole number of milliseconds, as in Envoy.
         let jitter_ms =
             u64::try_from(self.config.max_ejection_time_jitter.as_millis()).unwrap_or(u64::MAX - 1);
         let jitter = Duration::from_millis(rng.next_u64() % (jitter_ms + 1));

@@ -7,7 +7,8 @@ use std::cell::Cell;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Bug {
-    /// One host more than the cap is ejected. Property: ejected ≤ cap.
+    /// Outlier detection ejects one host more than `max_ejection_percent` allows. Property: the number of ejected hosts
+    /// never exceeds that limit.
     EjectionCapOffByOne = 1,
     /// Hosts are un-ejected between sweeps. Property: un-ejection happens only at sweeps.
     UnejectBetweenSweeps = 1 << 1,
@@ -31,12 +32,12 @@ pub enum Bug {
     /// Any certificate of the mesh is accepted as the endpoint's identity. Property: requests reach only their intended
     /// workload.
     AnyServerIdentity = 1 << 9,
-    /// A certificate is not renewed until its stream ends. Property: no certificate expires while the servers are
-    /// reachable.
+    /// A workload certificate is not renewed until the stream that delivered it ends. Property: no certificate expires
+    /// while the servers are reachable.
     NoRenewal = 1 << 10,
     /// Plaintext connections are served by the TLS filter chain. Property: no client without an identity reaches a
     /// workload with strict mTLS.
-    PlaintextLetIn = 1 << 11,
+    PlaintextAccepted = 1 << 11,
 }
 
 /// Every planted bug with its name, for the simulator's command line.
@@ -52,7 +53,7 @@ pub const ALL: &[(Bug, &str)] = &[
     (Bug::NonAtomicSubsetSwitch, "non-atomic-subset-switch"),
     (Bug::AnyServerIdentity, "any-server-identity"),
     (Bug::NoRenewal, "no-renewal"),
-    (Bug::PlaintextLetIn, "plaintext-let-in"),
+    (Bug::PlaintextAccepted, "plaintext-let-in"),
 ];
 
 // The switches are thread-local, because a simulation runs on one thread and parallel tests must not affect each other.

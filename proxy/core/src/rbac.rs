@@ -166,7 +166,9 @@ fn condition_matches(condition: &AccessMatch, context: &RbacContext<'_>) -> bool
     match condition {
         AccessMatch::Any => true,
         AccessMatch::All(all) => all.iter().all(|it| condition_matches(it, context)),
-        AccessMatch::OneOf(some) => some.iter().any(|it| condition_matches(it, context)),
+        AccessMatch::OneOf(conditions) => {
+            conditions.iter().any(|it| condition_matches(it, context))
+        }
         AccessMatch::Not(other) => !condition_matches(other, context),
         AccessMatch::Header(matcher) => match context.head {
             Some(head) => matches_header(matcher, head),

@@ -12,10 +12,10 @@ use rand_core::RngCore;
 
 use crate::circuit_breaker::{CircuitBreaker, Permit, Resource};
 use crate::config::{Priority, ResetHeaderFormat, RetryOn, RetryPolicy};
+use crate::decimal::parse_number;
 use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::route::{matches_any, matches_header, matches_values};
-use crate::text::parse_number;
 use crate::upstream::{ClusterStats, Host};
 
 pub(crate) use condition::grpc_status;
@@ -260,8 +260,9 @@ impl RetryState {
                     .any(|matcher| match &matcher.key {
                         Some(key) => matches_values(matcher, headers, key),
                         None => {
-                            let own = (&*matcher.name == ":status").then(|| status.to_string());
-                            matches_any(matcher, own.into_iter().map(Cow::Owned))
+                            let status_value =
+                                (&*matcher.name == ":status").then(|| status.to_string());
+                            matches_any(matcher, status_value.into_iter().map(Cow::Owned))
                         }
                     });
             if configured

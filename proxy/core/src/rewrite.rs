@@ -33,17 +33,20 @@ pub(crate) fn set_path(head: &mut RequestHead, path: &str) {
 /// Removes a query parameter, and appends it with the new value if there is one.
 pub(crate) fn set_parameter(head: &mut RequestHead, name: &str, value: Option<&str>) {
     let is_other = |pair: &&str| {
-        let written = pair.split('=').next().unwrap_or_default();
-        !pair.is_empty() && percent_encoding::percent_decode_str(written).ne(name.bytes())
+        let raw_name = pair.split('=').next().unwrap_or_default();
+        !pair.is_empty() && percent_encoding::percent_decode_str(raw_name).ne(name.bytes())
     };
     let added = value.map(|value| format!("{name}={value}"));
-    let kept = head
+    let other_pairs = head
         .path
         .query()
         .unwrap_or_default()
         .split('&')
         .filter(is_other);
-    let query = kept.chain(added.as_deref()).collect::<Vec<_>>().join("&");
+    let query = other_pairs
+        .chain(added.as_deref())
+        .collect::<Vec<_>>()
+        .join("&");
     let mark = if query.is_empty() { "" } else { "?" };
     let path = format!("{}{mark}{query}", head.path.path());
     set_path(head, &path);
@@ -151,7 +154,7 @@ fn change_path(head: &mut RequestHead, path: &str, keep_original: bool) {
 
 /// Returns the path and query string with the part that the route matched replaced by `prefix`.
 fn with_prefix(route: &Route, head: &RequestHead, prefix: &str) -> String {
-    let whole = head.path.as_str();
+    let path_and_query = head.path.as_str();
     let matched = match &route.matches.path {
         PathMatch::Prefix(matched)
         | PathMatch::Exact(matched)
@@ -159,7 +162,7 @@ fn with_prefix(route: &Route, head: &RequestHead, prefix: &str) -> String {
         PathMatch::Regex(_) | PathMatch::Template(_) => head.path.path().len(),
         PathMatch::Connect => 0,
     };
-    format!("{prefix}{}", whole.get(matched..).unwrap_or(""))
+    format!("{prefix}{}", path_and_query.get(matched..).unwrap_or(""))
 }
 
 /// Returns `path` with the request's query string appended.
@@ -213,11 +216,11 @@ pub(crate) fn https_location(head: &RequestHead) -> String {
 }
 
 fn location(redirect: &Redirect, head: &RequestHead) -> String {
-    let own = head.scheme();
+    let request_scheme = head.scheme();
     let scheme = match &redirect.scheme {
         Some(scheme) if !scheme.is_empty() => scheme,
         _ if redirect.https => "https",
-        _ => own,
+        _ => request_scheme,
     };
     let mut out = format!("{scheme}://");
     match redirect.host.as_deref().filter(|host| !host.is_empty()) {
@@ -226,7 +229,7 @@ fn location(redirect: &Redirect, head: &RequestHead) -> String {
     }
     if let Some(port) = redirect.port {
         out.push(':');
-        crate::text::number(u64::from(port), &mut out);
+        crate::decimal::push_number(u64::from(port), &mut out);
     }
     match redirect.path.as_deref().filter(|path| !path.is_empty()) {
         Some(path) => {

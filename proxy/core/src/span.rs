@@ -115,7 +115,7 @@ fn w3c(headers: &Headers) -> Option<IncomingContext> {
 fn b3(headers: &Headers) -> IncomingContext {
     let text = |name: &HeaderName| headers.get(name)?.to_str().ok();
     let (trace, span, sampled) = match text(&B3) {
-        Some(alone) if alone.len() == 1 => (None, None, Some(alone)),
+        Some(flag) if flag.len() == 1 => (None, None, Some(flag)),
         Some(all) => {
             let mut parts = all.split('-');
             (parts.next(), parts.next(), parts.next())

@@ -5,9 +5,9 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue};
 
 use crate::config::{DEFAULT_TIMEOUT, HttpConnectionManager, RetryPolicy, RouteForward};
+use crate::decimal::parse_number;
 use crate::head::RequestHead;
 use crate::headers::Headers;
-use crate::text::parse_number;
 
 const TIMEOUT: HeaderName = HeaderName::from_static("x-envoy-upstream-rq-timeout-ms");
 const PER_TRY_TIMEOUT: HeaderName =

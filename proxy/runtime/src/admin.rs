@@ -38,7 +38,7 @@ pub enum Scope {
     /// finish.
     Agent,
     /// All endpoints, including those that change the proxy's state.
-    Everything,
+    All,
 }
 
 /// Proxy state that the admin endpoints read and modify.
@@ -128,7 +128,7 @@ pub fn handle_request(request: &Request, scope: Scope, control: &Control) -> Rep
     let path = request.uri.path();
     let query = request.uri.query().unwrap_or_default();
     match (scope, path) {
-        (Scope::Health | Scope::Agent | Scope::Everything, "/healthz/ready" | "/ready") => {
+        (Scope::Health | Scope::Agent | Scope::All, "/healthz/ready" | "/ready") => {
             if shared.is_ready() {
                 plain(StatusCode::OK, if path == "/ready" { "LIVE\n" } else { "" })
             } else {
@@ -140,33 +140,29 @@ pub fn handle_request(request: &Request, scope: Scope, control: &Control) -> Rep
             "text/plain; version=0.0.4; charset=utf-8",
             metrics(shared),
         ),
-        (Scope::Everything, "/stats")
-            if query.split('&').any(|part| part == "format=prometheus") =>
-        {
-            text(
-                StatusCode::OK,
-                "text/plain; version=0.0.4; charset=utf-8",
-                metrics(shared),
-            )
-        }
-        (Scope::Everything, "/stats") => plain(StatusCode::OK, statistics(shared, query)),
-        (Scope::Everything, "/certs") => text(
+        (Scope::All, "/stats") if query.split('&').any(|part| part == "format=prometheus") => text(
+            StatusCode::OK,
+            "text/plain; version=0.0.4; charset=utf-8",
+            metrics(shared),
+        ),
+        (Scope::All, "/stats") => plain(StatusCode::OK, statistics(shared, query)),
+        (Scope::All, "/certs") => text(
             StatusCode::OK,
             "application/json",
             format!("{:#}\n", identity::certs_json(shared)),
         ),
-        (Scope::Everything, "/clusters") => plain(StatusCode::OK, clusters(shared)),
-        (Scope::Everything, "/config_dump") => text(
+        (Scope::All, "/clusters") => plain(StatusCode::OK, clusters(shared)),
+        (Scope::All, "/config_dump") => text(
             StatusCode::OK,
             "application/json",
             format!("{:#}\n", dump(shared)),
         ),
-        (Scope::Everything, "/server_info") => text(
+        (Scope::All, "/server_info") => text(
             StatusCode::OK,
             "application/json",
             format!("{:#}\n", info(shared)),
         ),
-        (Scope::Everything, "/drain_listeners" | "/drain") if request.method == Method::POST => {
+        (Scope::All, "/drain_listeners" | "/drain") if request.method == Method::POST => {
             shared.drain();
             control.drain.start();
             // As in Envoy, listeners close immediately unless a graceful drain is requested.
@@ -175,15 +171,15 @@ pub fn handle_request(request: &Request, scope: Scope, control: &Control) -> Rep
             }
             plain(StatusCode::OK, "OK\n")
         }
-        (Scope::Agent | Scope::Everything, QUIT) if request.method == Method::POST => {
+        (Scope::Agent | Scope::All, QUIT) if request.method == Method::POST => {
             control.quit.cancel();
             plain(StatusCode::OK, "OK\n")
         }
-        (Scope::Agent, QUIT) | (Scope::Everything, "/drain" | "/drain_listeners" | QUIT) => plain(
+        (Scope::Agent, QUIT) | (Scope::All, "/drain" | "/drain_listeners" | QUIT) => plain(
             StatusCode::METHOD_NOT_ALLOWED,
-            "Method Not Allowed: POST it\n",
+            "Method Not Allowed: use POST\n",
         ),
-        (Scope::Everything, "/") => plain(
+        (Scope::All, "/") => plain(
             StatusCode::OK,
             "/certs\n/clusters\n/config_dump\n/drain (POST)\n/quitquitquit (POST)\n/ready\n/server_info\n/stats\n/stats/prometheus\n",
         ),
@@ -196,8 +192,12 @@ pub fn handle_request(request: &Request, scope: Scope, control: &Control) -> Rep
 
 fn metrics(shared: &Shared) -> String {
     let mut out = String::new();
-    let own = Identity::current(shared);
-    prometheus::istio(&shared.istio(), own.as_ref().map(|it| &*it.name), &mut out);
+    let identity = Identity::current(shared);
+    prometheus::istio(
+        &shared.istio(),
+        identity.as_ref().map(|it| &*it.name),
+        &mut out,
+    );
     prometheus::dry_runs(shared, &mut out);
     prometheus::envoy(shared, &mut out);
     out
@@ -209,11 +209,11 @@ fn statistics(shared: &Shared, query: &str) -> String {
     let filter = query
         .split('&')
         .find_map(|part| part.strip_prefix("filter="));
-    let used = query.split('&').any(|part| part == "usedonly");
+    let used_only = query.split('&').any(|part| part == "usedonly");
     let mut lines: Vec<&str> = out
         .lines()
         .filter(|line| filter.is_none_or(|filter| line.contains(filter)))
-        .filter(|line| !used || !line.ends_with(": 0"))
+        .filter(|line| !used_only || !line.ends_with(": 0"))
         .collect();
     lines.sort_unstable();
     let mut sorted = lines.join("\n");

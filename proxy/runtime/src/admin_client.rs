@@ -69,24 +69,30 @@ mod tests {
             let (mut stream, _) = listener.accept().expect("accept a connection");
             let mut received = vec![0; 1024];
             let length = stream.read(&mut received).expect("read the request");
-            stream.write_all(raw_response.as_bytes()).expect("answered");
+            stream
+                .write_all(raw_response.as_bytes())
+                .expect("write the response");
             String::from_utf8_lossy(&received[..length]).into_owned()
         });
-        let got = send_request(address, "get", "stats");
-        (got, server.join().expect("served"))
+        let result = send_request(address, "get", "stats");
+        (
+            result,
+            server.join().expect("the server thread should not panic"),
+        )
     }
 
     #[test]
     fn returns_body_or_status_error() {
-        let (got, received) =
+        let (result, received) =
             request_with_canned_response("HTTP/1.1 200 OK\r\nserver: envoy\r\n\r\na: 1\nb: 2\n");
         assert!(
             received.starts_with("GET /stats HTTP/1.0\r\n"),
             "{received}"
         );
-        assert_eq!(got.expect("response body"), b"a: 1\nb: 2\n");
-        let (got, _) = request_with_canned_response("HTTP/1.1 404 Not Found\r\n\r\ninvalid path\n");
-        let error = got.expect_err("404 should be an error").to_string();
+        assert_eq!(result.expect("response body"), b"a: 1\nb: 2\n");
+        let (result, _) =
+            request_with_canned_response("HTTP/1.1 404 Not Found\r\n\r\ninvalid path\n");
+        let error = result.expect_err("404 should be an error").to_string();
         assert_eq!(error, "GET /stats: 404 invalid path");
         let args = ["proxy".to_owned(), "sidecar".to_owned()];
         assert!(run(&args).is_err());

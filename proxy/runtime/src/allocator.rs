@@ -1,7 +1,8 @@
 //! Global allocator: mimalloc behind a small per-thread LIFO cache of freed blocks for each small size class.
 //!
-//! A request allocates and frees about thirty blocks. mimalloc hands out a whole page before it reuses a block, so each
-//! block would be cold, whereas the most recently freed one is still in the CPU cache.
+//! A request allocates and frees about thirty blocks. mimalloc hands out every block of a page before it reuses one, so
+//! its blocks are rarely in the CPU cache. The most recently freed block, which this allocator returns first, usually
+//! still is.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -10,9 +11,9 @@ use std::ptr::null_mut;
 use mimalloc::MiMalloc;
 
 /// Size classes, as (upper bound, step) pairs. The last range is large enough for a request's state.
-const STEPS: [(usize, usize); 3] = [(256, 16), (1024, 64), (LARGEST, 256)];
-const LARGEST: usize = 2048;
-const SIZES: usize = 32;
+const STEPS: [(usize, usize); 3] = [(256, 16), (1024, 64), (MAX_CLASS_BYTES, 256)];
+const MAX_CLASS_BYTES: usize = 2048;
+const CLASS_COUNT: usize = 32;
 /// Alignment of every cached block.
 const ALIGN: usize = 16;
 /// Bytes that a thread caches per size class. All classes together hold at most 512 KiB.
@@ -27,17 +28,17 @@ struct FreeList {
     bytes: Cell<usize>,
 }
 
-struct ThreadCache([FreeList; SIZES]);
+struct ThreadCache([FreeList; CLASS_COUNT]);
 
 thread_local! {
     static CACHE: ThreadCache = const {
-        ThreadCache([const { FreeList { top: Cell::new(null_mut()), bytes: Cell::new(0) } }; SIZES])
+        ThreadCache([const { FreeList { top: Cell::new(null_mut()), bytes: Cell::new(0) } }; CLASS_COUNT])
     };
 }
 
 /// Maps a size, rounded up to units of [`ALIGN`], to the index of its free list and its block size.
-static CLASSES: [(u16, u16); LARGEST / ALIGN + 1] = {
-    let mut classes = [(0, ALIGN as u16); LARGEST / ALIGN + 1];
+static CLASSES: [(u16, u16); MAX_CLASS_BYTES / ALIGN + 1] = {
+    let mut classes = [(0, ALIGN as u16); MAX_CLASS_BYTES / ALIGN + 1];
     let (mut units, mut stack, mut size, mut steps) = (1, 0, ALIGN, 0);
     while units < classes.len() {
         if units * ALIGN > size {
@@ -158,12 +159,12 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: the caller guarantees that the new size forms a valid layout and that this allocator returned the
         // block for the old layout.
         unsafe {
-            let wanted = Layout::from_size_align_unchecked(size, layout.align());
-            match (class(layout), class(wanted)) {
+            let new_layout = Layout::from_size_align_unchecked(size, layout.align());
+            match (class(layout), class(new_layout)) {
                 (None, None) => MiMalloc.realloc(block, layout, size),
                 (old, new) if old == new => block,
                 _ => {
-                    let moved = self.alloc(wanted);
+                    let moved = self.alloc(new_layout);
                     if !moved.is_null() {
                         moved.copy_from_nonoverlapping(block, size.min(layout.size()));
                         self.dealloc(block, layout);
@@ -183,7 +184,7 @@ mod tests {
 
     #[test]
     fn every_size_fits_its_class() {
-        let mut sizes = [0; SIZES];
+        let mut sizes = [0; CLASS_COUNT];
         for size in 1..=2048 {
             let (stack, bytes) = class(Layout::from_size_align(size, 8).unwrap()).unwrap();
             assert!(bytes >= size && bytes % ALIGN == 0, "{size}");
@@ -197,17 +198,18 @@ mod tests {
     #[test]
     fn random_operations_preserve_block_contents() {
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(1);
-        let mut held: Vec<(*mut u8, Layout, u8)> = Vec::new();
+        let mut live_blocks: Vec<(*mut u8, Layout, u8)> = Vec::new();
         for iteration in 0..20_000_u32 {
             let size = rng.random_range(1..3000) >> rng.random_range(0..5) | 1;
             // SAFETY: each block is accessed only within its layout and freed once.
             unsafe {
-                let (block, layout) = if held.len() < rng.random_range(1..400) {
+                let (block, layout) = if live_blocks.len() < rng.random_range(1..400) {
                     let layout =
                         Layout::from_size_align(size, 1 << rng.random_range(0..7)).unwrap();
                     (Allocator.alloc(layout), layout)
                 } else {
-                    let (block, old, mark) = held.swap_remove(rng.random_range(0..held.len()));
+                    let (block, old, mark) =
+                        live_blocks.swap_remove(rng.random_range(0..live_blocks.len()));
                     let marked = |block, size| {
                         let bytes = std::slice::from_raw_parts(block, size);
                         bytes.iter().all(|byte: &u8| *byte == mark)
@@ -223,7 +225,7 @@ mod tests {
                 };
                 assert_eq!(block.addr() % layout.align(), 0);
                 block.write_bytes(iteration as u8, size);
-                held.push((block, layout, iteration as u8));
+                live_blocks.push((block, layout, iteration as u8));
             }
         }
     }

@@ -26,7 +26,7 @@ use crate::pool::{HostPool, Lease, PoolError, StreamSlot};
 const MAX_CONNECTION_SWITCHES: u32 = 2;
 
 /// An upstream response whose head has arrived and whose body is still streaming.
-pub struct Received {
+pub struct UpstreamResponse {
     /// Response status.
     pub status: StatusCode,
     /// Response headers.
@@ -45,7 +45,7 @@ pub enum Failure {
     /// A circuit breaker rejected the attempt.
     Overflow,
     /// The upstream connection or stream failed, with a detail message.
-    Broken(ResetReason, String),
+    Reset(ResetReason, String),
     /// Reading the downstream request body failed. The downstream connection handles the error.
     Client,
 }
@@ -53,9 +53,9 @@ pub enum Failure {
 enum Stage {
     Acquiring(Local<'static, Result<(Lease, Permit), PoolError>>),
     Attached(Lease),
-    Http1(client::Sending),
-    Http2(h2::client::Sending, Option<StreamSlot>),
-    Resending(Local<'static, Result<Received, Failure>>),
+    Http1(client::ResponseFuture),
+    Http2(h2::client::ResponseFuture, Option<StreamSlot>),
+    Resending(Local<'static, Result<UpstreamResponse, Failure>>),
     Done,
 }
 
@@ -64,7 +64,7 @@ pub enum Progress {
     /// A connection was acquired. The caller must call [`Attempt::send`] next.
     Attached(Permit),
     /// The response head arrived.
-    Head(Box<Received>),
+    Head(Box<UpstreamResponse>),
     /// The attempt failed.
     Failed(Failure),
 }
@@ -79,8 +79,8 @@ pub struct Attempt {
 fn pool_failure(error: PoolError) -> Failure {
     match error {
         PoolError::Overflow => Failure::Overflow,
-        PoolError::Timeout => Failure::Broken(ResetReason::ConnectionTimeout, String::new()),
-        PoolError::Connect(reason) => Failure::Broken(ResetReason::RemoteConnectionFailure, reason),
+        PoolError::Timeout => Failure::Reset(ResetReason::ConnectionTimeout, String::new()),
+        PoolError::Connect(reason) => Failure::Reset(ResetReason::RemoteConnectionFailure, reason),
     }
 }
 
@@ -164,18 +164,18 @@ impl Attempt {
                 Poll::Ready(result) => {
                     self.stage = Stage::Done;
                     Poll::Ready(match result {
-                        Ok(received) => Progress::Head(Box::new(Received {
+                        Ok(received) => Progress::Head(Box::new(UpstreamResponse {
                             status: received.status,
                             headers: received.headers,
                             body: received.body,
                             upgrade: received.upgrade,
                             guard: None,
                         })),
-                        Err(SendError::Closed(_)) => Progress::Failed(Failure::Broken(
+                        Err(SendError::Closed(_)) => Progress::Failed(Failure::Reset(
                             ResetReason::ConnectionTermination,
                             String::new(),
                         )),
-                        Err(SendError::Protocol(error)) => Progress::Failed(Failure::Broken(
+                        Err(SendError::Protocol(error)) => Progress::Failed(Failure::Reset(
                             ResetReason::ProtocolError,
                             error.to_string(),
                         )),
@@ -190,7 +190,7 @@ impl Attempt {
                     self.stage = Stage::Done;
                     Poll::Ready(match (result, slot) {
                         (Ok(response), Some(slot)) => {
-                            Progress::Head(Box::new(received(response, slot)))
+                            Progress::Head(Box::new(upstream_response(response, slot)))
                         }
                         (Ok(_), None) => Progress::Failed(Failure::Client),
                         (Err(error), _) => Progress::Failed(stream_failure(error)),
@@ -219,15 +219,15 @@ fn stream_failure(error: h2::client::SendError) -> Failure {
         h2::client::SendError::Lost(cause) => cause,
     };
     match cause {
-        Lost::Refused => Failure::Broken(ResetReason::RemoteRefusedStream, String::new()),
-        Lost::Reset(_) => Failure::Broken(ResetReason::RemoteReset, String::new()),
-        Lost::Protocol(reason) => Failure::Broken(ResetReason::ProtocolError, reason.to_owned()),
-        Lost::Connection(_) => Failure::Broken(ResetReason::ConnectionTermination, String::new()),
+        Lost::Refused => Failure::Reset(ResetReason::RemoteRefusedStream, String::new()),
+        Lost::Reset(_) => Failure::Reset(ResetReason::RemoteReset, String::new()),
+        Lost::Protocol(reason) => Failure::Reset(ResetReason::ProtocolError, reason.to_owned()),
+        Lost::Connection(_) => Failure::Reset(ResetReason::ConnectionTermination, String::new()),
     }
 }
 
-fn received(response: h2::client::Received, slot: StreamSlot) -> Received {
-    Received {
+fn upstream_response(response: h2::client::UpstreamResponse, slot: StreamSlot) -> UpstreamResponse {
+    UpstreamResponse {
         status: response.status,
         headers: response.headers,
         body: response.body,
@@ -243,12 +243,12 @@ async fn resend(
     head: RequestHead,
     extra: Option<(HeaderName, HeaderValue)>,
     body: Body,
-) -> Result<Received, Failure> {
+) -> Result<UpstreamResponse, Failure> {
     let mut body = body;
     for _ in 0..MAX_CONNECTION_SWITCHES {
         let Lease::Http2(sender, slot) = pool.acquire(&cluster).await.map_err(pool_failure)?.0
         else {
-            return Err(Failure::Broken(
+            return Err(Failure::Reset(
                 ResetReason::ProtocolError,
                 "the upstream changed its protocol".into(),
             ));
@@ -258,13 +258,13 @@ async fn resend(
             Ok(sending) => {
                 return sending
                     .await
-                    .map(|response| received(response, slot))
+                    .map(|response| upstream_response(response, slot))
                     .map_err(stream_failure);
             }
             Err(unsent) => body = unsent,
         }
     }
-    Err(Failure::Broken(
+    Err(Failure::Reset(
         ResetReason::RemoteRefusedStream,
         "connections kept draining before the request was sent".into(),
     ))

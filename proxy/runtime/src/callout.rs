@@ -32,10 +32,10 @@ pub enum CallError {
     #[error("timed out waiting for the response")]
     Timeout,
     #[error("{0}")]
-    Broken(String),
+    Failed(String),
     #[error("the service returned status {0}")]
     Status(StatusCode),
-    #[error("it answered gRPC status {}", String::from_utf8_lossy(.0.as_bytes()))]
+    #[error("the service returned gRPC status {}", String::from_utf8_lossy(.0.as_bytes()))]
     Grpc(HeaderValue),
     #[error("the response has no gRPC status")]
     NoGrpcStatus,
@@ -64,12 +64,12 @@ pub fn header(header: &Header) -> Option<(HeaderName, HeaderValue)> {
 
 /// Builds the head of a POST request, including the headers configured for the service.
 pub fn head(
-    callee: &ExternalService,
+    service: &ExternalService,
     path: &str,
-    facts: &StreamInfo<'_>,
+    info: &StreamInfo<'_>,
 ) -> Result<RequestHead, CallError> {
-    let cluster_host = callee.cluster.rsplit('|').next();
-    let authority = callee
+    let cluster_host = service.cluster.rsplit('|').next();
+    let authority = service
         .authority
         .as_deref()
         .or(cluster_host)
@@ -77,8 +77,8 @@ pub fn head(
     let mut head = RequestHead::get(authority, path)
         .ok_or(CallError::Malformed("the service's authority or path"))?;
     head.method = Method::POST;
-    for (name, value) in &callee.headers {
-        let value = HeaderValue::try_from(value.render(facts))
+    for (name, value) in &service.headers {
+        let value = HeaderValue::try_from(value.render(info))
             .map_err(|_| CallError::Malformed("a configured request header"))?;
         head.headers.insert(name, value);
     }
@@ -88,19 +88,22 @@ pub fn head(
 /// Sends one HTTP request, using the cluster's HTTP version.
 pub async fn http(
     worker: &Worker,
-    callee: &ExternalService,
+    service: &ExternalService,
     mut head: RequestHead,
     body: Bytes,
 ) -> Result<CallResponse, CallError> {
     head.headers.insert(CONTENT_LENGTH, body.len().into());
-    let call = tokio::time::timeout(callee.timeout, exchange(worker, callee, head, body, false));
+    let call = tokio::time::timeout(
+        service.timeout,
+        exchange(worker, service, head, body, false),
+    );
     call.await.map_err(|_| CallError::Timeout)?
 }
 
 /// Makes a unary gRPC call. The response message is accepted only if the gRPC status is OK.
 pub async fn grpc<M: Message + Default>(
     worker: &Worker,
-    callee: &ExternalService,
+    service: &ExternalService,
     mut head: RequestHead,
     message: &impl Message,
 ) -> Result<M, CallError> {
@@ -109,8 +112,8 @@ pub async fn grpc<M: Message + Default>(
     head.headers
         .insert(TE, HeaderValue::from_static("trailers"));
     let call = tokio::time::timeout(
-        callee.timeout,
-        exchange(worker, callee, head, framed(message), true),
+        service.timeout,
+        exchange(worker, service, head, framed(message), true),
     );
     let CallResponse {
         head,
@@ -139,7 +142,7 @@ pub async fn grpc<M: Message + Default>(
 
 async fn exchange(
     worker: &Worker,
-    callee: &ExternalService,
+    service: &ExternalService,
     head: RequestHead,
     body: Bytes,
     grpc: bool,
@@ -147,7 +150,7 @@ async fn exchange(
     let now = worker.now();
     let cluster = worker
         .live()
-        .cluster(&callee.cluster, now)
+        .cluster(&service.cluster, now)
         .cloned()
         .ok_or(CallError::NoHost)?;
     let host = worker
@@ -163,9 +166,9 @@ async fn exchange(
         Priority::Default,
         http2,
         None,
-        callee.authority.as_deref(),
+        service.authority.as_deref(),
     );
-    let pool = pool.map_err(|error| CallError::Broken(error.to_string()))?;
+    let pool = pool.map_err(|error| CallError::Failed(error.to_string()))?;
     let (mut attempt, mut progress) = Attempt::begin(pool, cluster);
     let mut permit = None;
     let mut received = loop {
@@ -179,11 +182,11 @@ async fn exchange(
                 attempt.send(&head, Scheme::MatchUpstream, None, Body::text(body.clone()));
             }
             Progress::Head(received) => break received,
-            Progress::Failed(Failure::Broken(kind, detail)) => {
-                return Err(CallError::Broken(format!("{} {detail}", kind.text())));
+            Progress::Failed(Failure::Reset(kind, detail)) => {
+                return Err(CallError::Failed(format!("{} {detail}", kind.text())));
             }
             Progress::Failed(_) => {
-                return Err(CallError::Broken(
+                return Err(CallError::Failed(
                     "a circuit breaker of the service's cluster is open".into(),
                 ));
             }
@@ -194,14 +197,14 @@ async fn exchange(
         poll_fn(|context| Pin::new(&mut received.body).poll_frame(context)).await
     {
         match frame
-            .map_err(|error| CallError::Broken(error.to_string()))?
+            .map_err(|error| CallError::Failed(error.to_string()))?
             .into_data()
         {
             Ok(data) => body.extend_from_slice(&data),
             Err(frame) => trailers = frame.into_trailers().unwrap_or_default(),
         }
         if body.len() > MAX_RESPONSE_BYTES {
-            return Err(CallError::Broken(format!(
+            return Err(CallError::Failed(format!(
                 "the response is larger than {MAX_RESPONSE_BYTES} bytes"
             )));
         }

@@ -178,7 +178,7 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
             "--agent" => parsed.agent = address(&value)?,
             "--discovery" => parsed.discovery = Some(value),
             "--state-file" => parsed.state_file = Some(value.into()),
-            // `--authorities` is the released name.
+            // `--authorities` is an alias for `--ca-file`, kept for compatibility with earlier releases.
             "--ca-file" | "--authorities" => {
                 parsed.ca_file =
                     Some(value.into()).filter(|file: &PathBuf| file.as_os_str() != "none")
@@ -224,12 +224,12 @@ pub(crate) fn identity(
     variable: &dyn Fn(&str) -> Option<String>,
     labels: BTreeMap<String, String>,
 ) -> anyhow::Result<Identity> {
-    let need = |name: &str| {
+    let require = |name: &str| {
         variable(name).with_context(|| format!("the environment variable {name} is not set"))
     };
-    let namespace = need("POD_NAMESPACE")?;
-    let pod = need("POD_NAME")?;
-    let address = need("INSTANCE_IP")?;
+    let namespace = require("POD_NAMESPACE")?;
+    let pod = require("POD_NAME")?;
+    let address = require("INSTANCE_IP")?;
     let address: IpAddr = address
         .parse()
         .with_context(|| format!("INSTANCE_IP {address:?} is not an IP address"))?;
@@ -452,7 +452,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
         quit: CancellationToken::new(),
     };
     for (address, scope) in [
-        (options.admin, admin::Scope::Everything),
+        (options.admin, admin::Scope::All),
         (options.status, admin::Scope::Health),
         (options.metrics, admin::Scope::Metrics),
         (options.agent, admin::Scope::Agent),
@@ -475,7 +475,8 @@ async fn serve(options: Options) -> anyhow::Result<()> {
             .collect();
         let state_file = match options.state_file.clone() {
             Some(file) => Some(file).filter(|file| file.as_os_str() != "none"),
-            // A pod starts from the `kubernetes` Service, which is always current.
+            // A proxy in a pod needs no state file: it connects through the `kubernetes` Service, whose endpoints are
+            // always current.
             None if variable("KUBERNETES_SERVICE_HOST").is_some() => None,
             None => Some(ServersFile::default_path("proxy", &servers)),
         };
@@ -526,8 +527,8 @@ pub(crate) async fn sync_clock(shared: Arc<Shared>) {
     }
 }
 
-/// Exposes the workload identity as files and over the Workload API, if the pod is set up for them. Traffic depends on
-/// neither.
+/// Exposes the workload identity as files and over the SPIFFE Workload API, if the pod is set up for them. Both are for
+/// the application only; proxying does not depend on them.
 fn expose_identity(shared: &Arc<Shared>, socket: &Path) {
     if let Some(directory) = variable("OUTPUT_CERTS") {
         tokio::task::spawn_local(write_files(shared.clone(), directory.into()));
@@ -553,19 +554,19 @@ async fn wait_for_drain(shared: &Arc<Shared>, min_wait: Duration, max_wait: Dura
 mod tests {
     use super::*;
 
-    fn of(arguments: &[&str]) -> anyhow::Result<Options> {
+    fn parse_args(arguments: &[&str]) -> anyhow::Result<Options> {
         options(arguments.iter().map(|argument| (*argument).to_owned()))
     }
 
     #[test]
     fn reads_arguments() {
-        let parsed =
-            of(&["proxy", "static", "f", "--concurrency", "2", "--admin=none"]).expect("valid");
+        let parsed = parse_args(&["proxy", "static", "f", "--concurrency", "2", "--admin=none"])
+            .expect("the arguments should be valid");
         assert_eq!(parsed.role, Role::Static("f".into()));
         assert_eq!((parsed.concurrency, parsed.admin), (2, None));
-        assert!(of(&["sidecar", "--nonsense", "1"]).is_err());
-        assert!(of(&["sidecar", "--admin", "here"]).is_err());
-        assert!(of(&["elsewhere"]).is_err());
+        assert!(parse_args(&["sidecar", "--nonsense", "1"]).is_err());
+        assert!(parse_args(&["sidecar", "--admin", "here"]).is_err());
+        assert!(parse_args(&["elsewhere"]).is_err());
     }
 
     #[test]

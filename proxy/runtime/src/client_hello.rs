@@ -24,7 +24,7 @@ pub struct ClientHello {
 
 /// The result of inspecting the first bytes of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Peeked {
+pub enum PeekResult {
     /// A complete ClientHello.
     Hello(ClientHello),
     /// A possible prefix of a ClientHello. More bytes are needed.
@@ -64,7 +64,7 @@ impl<'a> Reader<'a> {
 
 /// Tries to parse the first bytes of a connection as a ClientHello.
 #[must_use]
-pub fn peek(bytes: &[u8]) -> Peeked {
+pub fn peek(bytes: &[u8]) -> PeekResult {
     // A handshake message may span several records, so concatenate their payloads.
     let mut message = Vec::new();
     let mut records = Reader(bytes);
@@ -74,14 +74,14 @@ pub fn peek(bytes: &[u8]) -> Peeked {
         }
         let header = records.0;
         if header[0] != HANDSHAKE || header.get(1).is_some_and(|major| *major != 3) {
-            return Peeked::NotTls;
+            return PeekResult::NotTls;
         }
         if header.len() < RECORD_HEADER {
             break;
         }
         let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
         if length == 0 || length > MAX_BYTES {
-            return Peeked::NotTls;
+            return PeekResult::NotTls;
         }
         let body = &header[RECORD_HEADER..];
         let available = body.len().min(length);
@@ -95,26 +95,26 @@ pub fn peek(bytes: &[u8]) -> Peeked {
         records.0 = &body[available..];
     }
     if bytes.len() >= MAX_BYTES {
-        Peeked::NotTls
+        PeekResult::NotTls
     } else {
-        Peeked::Incomplete
+        PeekResult::Incomplete
     }
 }
 
 /// Parses a handshake message. Returns `None` while it is incomplete and could still be a ClientHello.
-fn complete(message: &[u8]) -> Option<Peeked> {
+fn complete(message: &[u8]) -> Option<PeekResult> {
     let mut reader = Reader(message);
     if reader.byte()? != CLIENT_HELLO {
-        return Some(Peeked::NotTls);
+        return Some(PeekResult::NotTls);
     }
     let length = reader.take(3)?;
     let length =
         usize::from(length[0]) << 16 | usize::from(length[1]) << 8 | usize::from(length[2]);
     if length > MAX_BYTES {
-        return Some(Peeked::NotTls);
+        return Some(PeekResult::NotTls);
     }
     let body = reader.take(length)?;
-    Some(hello(Reader(body)).map_or(Peeked::NotTls, Peeked::Hello))
+    Some(hello(Reader(body)).map_or(PeekResult::NotTls, PeekResult::Hello))
 }
 
 fn hello(mut body: Reader<'_>) -> Option<ClientHello> {
@@ -175,7 +175,7 @@ mod tests {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .expect("versions")
+            .expect("the default TLS versions should be supported")
             .with_root_certificates(rustls::RootCertStore::empty())
             .with_no_client_auth();
         config.alpn_protocols = protocols
@@ -183,10 +183,12 @@ mod tests {
             .map(|name| name.as_bytes().to_vec())
             .collect();
         let name = rustls::pki_types::ServerName::try_from(name.to_owned()).expect("name");
-        let mut connection =
-            rustls::ClientConnection::new(Arc::new(config), name).expect("connection");
+        let mut connection = rustls::ClientConnection::new(Arc::new(config), name)
+            .expect("create the client connection");
         let mut bytes = Vec::new();
-        connection.write_tls(&mut bytes).expect("hello");
+        connection
+            .write_tls(&mut bytes)
+            .expect("write the ClientHello");
         bytes
     }
 
@@ -197,9 +199,9 @@ mod tests {
             server_name: Some("shop.example.com".into()),
             protocols: vec!["h2".into(), "http/1.1".into()],
         };
-        assert_eq!(peek(&bytes), Peeked::Hello(expected));
+        assert_eq!(peek(&bytes), PeekResult::Hello(expected));
         for cut in 0..bytes.len() {
-            assert_eq!(peek(&bytes[..cut]), Peeked::Incomplete, "cut at {cut}");
+            assert_eq!(peek(&bytes[..cut]), PeekResult::Incomplete, "cut at {cut}");
         }
     }
 
@@ -213,19 +215,19 @@ mod tests {
                 3,
                 1,
                 0,
-                u8::try_from(chunk.len()).expect("short"),
+                u8::try_from(chunk.len()).expect("the chunk length should fit in a byte"),
             ]);
             split.extend_from_slice(chunk);
         }
         assert!(
-            matches!(peek(&split), Peeked::Hello(hello) if hello.server_name.as_deref() == Some("shop.example.com"))
+            matches!(peek(&split), PeekResult::Hello(hello) if hello.server_name.as_deref() == Some("shop.example.com"))
         );
     }
 
     #[test]
     fn ip_address_sends_no_sni() {
         let bytes = rustls_client_hello("127.0.0.1", &[]);
-        assert!(matches!(peek(&bytes), Peeked::Hello(hello) if hello.server_name.is_none()));
+        assert!(matches!(peek(&bytes), PeekResult::Hello(hello) if hello.server_name.is_none()));
     }
 
     proptest! {
@@ -247,7 +249,7 @@ mod tests {
         fn never_needs_more_than_max_bytes(filler in any::<u8>()) {
             let mut bytes = vec![HANDSHAKE, 3, 1, 0x40, 0, CLIENT_HELLO, 0, 0x3f, 0xff];
             bytes.resize(MAX_BYTES, filler);
-            prop_assert_ne!(peek(&bytes), Peeked::Incomplete);
+            prop_assert_ne!(peek(&bytes), PeekResult::Incomplete);
         }
     }
 }

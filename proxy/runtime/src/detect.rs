@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn control_byte_or_long_line_is_not_http_even_when_complete() {
-        for (early, whole) in [
+        for (prefix, complete) in [
             (&b"GET /\x04"[..], b"GET /\x04 HTTP/1.1\r\n".to_vec()),
             (
                 &[b"GET /".as_slice(), &[b'x'; MAX_LINE_BYTES]].concat(),
@@ -119,8 +119,8 @@ mod tests {
                 .concat(),
             ),
         ] {
-            assert_eq!(http(early), Detected::Other);
-            assert_eq!(http(&whole), Detected::Other);
+            assert_eq!(http(prefix), Detected::Other);
+            assert_eq!(http(&complete), Detected::Other);
         }
     }
 

@@ -23,7 +23,7 @@ use trireme_proxy_core::headers::Headers;
 use trireme_proxy_core::retry_backoff::ResetReason;
 use trireme_proxy_core::upstream::LiveConfig;
 
-use crate::attempt::{Attempt, Failure, Progress, Received};
+use crate::attempt::{Attempt, Failure, Progress, UpstreamResponse};
 use crate::body::{Body, Response, Timed};
 use crate::deadline::Deadline;
 use crate::ext_authz::{self, BodyPrefix};
@@ -59,10 +59,10 @@ pub struct InFlight {
     effects: Vec<Effect>,
     deadline: Deadline,
     recorder: Option<Recorder>,
-    arrival: BodyProgress,
+    request_body: BodyProgress,
     attempt: Option<Attempt>,
     progress: Option<Progress>,
-    received: Option<Box<Received>>,
+    received: Option<Box<UpstreamResponse>>,
     response_head: ResponseHead,
     mirrors: Vec<MirrorRequest>,
     /// Pending call to a rate limit or authorization service.
@@ -74,16 +74,16 @@ pub struct InFlight {
     finished: bool,
 }
 
-/// Calls `then` with the `Context` that the core's state machine needs.
+/// Calls `operation` with the `Context` that the core's state machine needs.
 fn with_context<T>(
     http: &HttpConnection,
     now: Nanos,
-    then: impl FnOnce(&mut Context<'_>) -> T,
+    operation: impl FnOnce(&mut Context<'_>) -> T,
 ) -> T {
     let worker = &http.worker;
     let live: Arc<LiveConfig> = worker.live();
     worker.with_rng(|rng| {
-        then(&mut Context {
+        operation(&mut Context {
             live: &live,
             now,
             unix_nanos: worker.shared.unix_nanos_at(now),
@@ -167,8 +167,8 @@ impl InFlight {
                 Effect::Forward => outcome = Some(DownstreamAction::Forward),
                 Effect::ResetDownstream => outcome = Some(DownstreamAction::Abort),
                 Effect::Mirror(mirrored) => self.mirrors.push(mirrored),
-                Effect::CallRateLimit(question) => {
-                    let outcome = rate_limit::check(&self.http.worker, question);
+                Effect::CallRateLimit(call) => {
+                    let outcome = rate_limit::check(&self.http.worker, call);
                     self.callout = Some(Box::pin(async { Event::RateLimit(outcome.await) }));
                 }
                 Effect::CallAuthorizer(authorizer) => {
@@ -180,7 +180,9 @@ impl InFlight {
                 Effect::AuthDecision(verdict) => {
                     self.http.record_verdict(self.exchange.head(), &verdict)
                 }
-                Effect::Ejected(change) => tracing::debug!(%change, "outlier"),
+                Effect::Ejected(change) => {
+                    tracing::debug!(%change, "outlier detection changed the state of a host")
+                }
             }
         }
         self.effects.clear();
@@ -200,7 +202,7 @@ impl InFlight {
                 bytes,
                 complete,
                 overflowed,
-            } = self.arrival;
+            } = self.request_body;
             let limit = spec.max_bytes as u64;
             let partial = bytes > limit || !complete;
             let enough =
@@ -254,7 +256,7 @@ impl InFlight {
             &spec.host,
             spec.priority,
             protocol,
-            Some(http.downstream.ends()),
+            Some(http.downstream.addresses()),
             authority,
         );
         match pool {
@@ -265,7 +267,7 @@ impl InFlight {
             }
             Err(error) => {
                 let failure =
-                    Failure::Broken(ResetReason::LocalConnectionFailure, error.to_string());
+                    Failure::Reset(ResetReason::LocalConnectionFailure, error.to_string());
                 self.progress = Some(Progress::Failed(failure));
             }
         }
@@ -297,9 +299,9 @@ impl InFlight {
         match progress {
             Progress::Attached(permit) => {
                 self.on(Event::Attached(permit));
-                // The body may have overflowed the replay buffer while a filter was waiting, before there was any retry
-                // state to disable.
-                if self.arrival.overflowed && self.exchange.buffers_body() {
+                // The body may have overflowed the replay buffer while a filter had paused the request. No retry state
+                // existed at that time, so report the overflow again to disable retries.
+                if self.request_body.overflowed && self.exchange.buffers_body() {
                     self.mirrors.clear();
                     self.on(Event::BodyTooLarge);
                 }
@@ -330,9 +332,9 @@ impl InFlight {
                 self.attempt = None;
                 self.on(Event::Overflow);
             }
-            Progress::Failed(Failure::Broken(broken, reason)) => {
+            Progress::Failed(Failure::Reset(reset_reason, reason)) => {
                 self.attempt = None;
-                self.on(Event::UpstreamReset(broken, &reason));
+                self.on(Event::UpstreamReset(reset_reason, &reason));
             }
             // The downstream connection failed. Its server task will drop this request.
             Progress::Failed(Failure::Client) => self.attempt = None,
@@ -344,11 +346,11 @@ impl InFlight {
         let Some(recorder) = &self.recorder else {
             return;
         };
-        if self.arrival.complete {
+        if self.request_body.complete {
             return;
         }
         let arrival = recorder.progress(task);
-        let before = std::mem::replace(&mut self.arrival, arrival);
+        let before = std::mem::replace(&mut self.request_body, arrival);
         if arrival.bytes != before.bytes {
             self.exchange.touch(self.now);
         }
@@ -407,8 +409,8 @@ impl InFlight {
                 self.on_progress(progress);
                 continue;
             }
-            if let Some(question) = &mut self.callout
-                && let Poll::Ready(outcome) = question.as_mut().poll(task)
+            if let Some(call) = &mut self.callout
+                && let Poll::Ready(outcome) = call.as_mut().poll(task)
             {
                 self.callout = None;
                 self.on(outcome);
@@ -439,7 +441,7 @@ impl InFlight {
         self.attempt = None;
         let http = self.http.clone();
         http.put_deadline(std::mem::take(&mut self.deadline));
-        let request_bytes = self.arrival.bytes;
+        let request_bytes = self.request_body.bytes;
         http.record_finished(
             &self.exchange,
             self.now,
@@ -472,8 +474,8 @@ fn ensure_date(headers: &mut Headers) {
     }
 }
 
-fn local_reply(mut running: Box<InFlight>, reply: Local) -> Reply {
-    let head_only = running.exchange.head().method == Method::HEAD;
+fn local_reply(mut in_flight: Box<InFlight>, reply: Local) -> Reply {
+    let head_only = in_flight.exchange.head().method == Method::HEAD;
     let mut headers = reply.headers;
     ensure_date(&mut headers);
     let body = if head_only {
@@ -485,15 +487,15 @@ fn local_reply(mut running: Box<InFlight>, reply: Local) -> Reply {
         }
     };
     if let Body::Full(bytes) = &body {
-        running.response_bytes = bytes.len() as u64;
+        in_flight.response_bytes = bytes.len() as u64;
     }
-    running.response_head = ResponseHead {
+    in_flight.response_head = ResponseHead {
         status: reply.status,
         headers: headers.clone(),
     };
-    running.on(Event::ResponseEnd);
-    running.run_effects();
-    running.finish();
+    in_flight.on(Event::ResponseEnd);
+    in_flight.run_effects();
+    in_flight.finish();
     Reply::from(Response {
         status: reply.status,
         headers,
@@ -501,29 +503,29 @@ fn local_reply(mut running: Box<InFlight>, reply: Local) -> Reply {
     })
 }
 
-fn forward_response(mut running: Box<InFlight>) -> Reply {
-    let mut headers = std::mem::take(&mut running.response_head.headers);
+fn forward_response(mut in_flight: Box<InFlight>) -> Reply {
+    let mut headers = std::mem::take(&mut in_flight.response_head.headers);
     ensure_date(&mut headers);
-    let status = running.response_head.status;
-    let (body, upgrade, guard) = match running.received.take() {
+    let status = in_flight.response_head.status;
+    let (body, upgrade, guard) = match in_flight.received.take() {
         Some(received) => (received.body, received.upgrade, received.guard),
         None => (Body::Empty, None, None),
     };
-    if running.http.needs_response_headers() {
-        running.response_head.headers = headers.clone();
+    if in_flight.http.needs_response_headers() {
+        in_flight.response_head.headers = headers.clone();
     }
     let body = if body.is_end_stream() && upgrade.is_none() {
         // If the request body is still arriving, the exchange ends when the downstream side does.
-        running.on(Event::ResponseEnd);
-        running.run_effects();
-        running.finish();
+        in_flight.on(Event::ResponseEnd);
+        in_flight.run_effects();
+        in_flight.finish();
         Body::Empty
     } else {
         let upgraded = upgrade.is_some();
-        running.clock_is_fresh = !upgraded;
+        in_flight.clock_is_fresh = !upgraded;
         Body::Timed(Box::pin(TrackedBody {
             inner: body,
-            running,
+            running: in_flight,
             upgraded,
             _guard: guard,
         }))
@@ -562,14 +564,14 @@ pub fn handle(
         let limit = limit.unwrap_or(http.buffer_limit).min(MAX_RECORDED_BYTES);
         Recorder::new(body, limit)
     });
-    let running = Box::new(InFlight {
+    let in_flight = Box::new(InFlight {
         deadline: http.take_deadline(),
         exchange,
         now,
         clock_is_fresh: true,
         effects,
         recorder,
-        arrival: BodyProgress {
+        request_body: BodyProgress {
             bytes: 0,
             complete: ended,
             overflowed: false,
@@ -586,23 +588,23 @@ pub fn handle(
         finished: false,
         http,
     });
-    drive(running)
+    drive(in_flight)
 }
 
-async fn drive(mut running: Box<InFlight>) -> Reply {
+async fn drive(mut in_flight: Box<InFlight>) -> Reply {
     let outcome = std::future::poll_fn(|task| {
-        let outcome = running.poll_action(task);
-        if running.arrival.complete {
-            running.send_mirrors();
+        let outcome = in_flight.poll_action(task);
+        if in_flight.request_body.complete {
+            in_flight.send_mirrors();
         }
         outcome
     })
     .await;
     match outcome {
-        DownstreamAction::Local(reply) => local_reply(running, *reply),
-        DownstreamAction::Forward => forward_response(running),
+        DownstreamAction::Local(reply) => local_reply(in_flight, *reply),
+        DownstreamAction::Forward => forward_response(in_flight),
         DownstreamAction::Abort => {
-            running.finish();
+            in_flight.finish();
             let mut reply = Reply::from(Response::new(Body::Boxed(Box::pin(AbortedBody))));
             reply
                 .response
@@ -652,26 +654,26 @@ impl TrackedBody {
         deadline: fn(&Exchange) -> Option<Nanos>,
         task: &mut Task<'_>,
     ) -> Poll<()> {
-        let running = &mut self.running;
+        let in_flight = &mut self.running;
         while !matches!(
-            running.run_effects(),
+            in_flight.run_effects(),
             Some(DownstreamAction::Abort | DownstreamAction::Local(_))
         ) {
-            std::task::ready!(running.poll_time(deadline(&running.exchange), task));
+            std::task::ready!(in_flight.poll_time(deadline(&in_flight.exchange), task));
         }
-        running.finish();
+        in_flight.finish();
         Poll::Ready(())
     }
 
     fn failed(&mut self, error: &BodyError) {
-        let broken = match error {
+        let reset_reason = match error {
             BodyError::Connection(_) => ResetReason::ConnectionTermination,
             BodyError::Truncated | BodyError::Chunk(_) | BodyError::Length => {
                 ResetReason::ProtocolError
             }
             BodyError::Reset(_) | BodyError::Cancelled => ResetReason::RemoteReset,
         };
-        self.end(Event::UpstreamReset(broken, ""));
+        self.end(Event::UpstreamReset(reset_reason, ""));
     }
 }
 
@@ -697,7 +699,8 @@ impl http_body::Body for TrackedBody {
                 if let Some(data) = frame.data_ref() {
                     this.running.response_bytes += data.len() as u64;
                     this.running.exchange.touch(this.running.now);
-                    // As in Envoy, the response ends when its last chunk is taken.
+                    // As in Envoy, the response ends when its last chunk is taken, so the end event reuses this
+                    // timestamp.
                     this.running.clock_is_fresh = this.inner.is_end_stream();
                 } else if let Some(trailers) = frame.trailers_ref() {
                     this.running.on(Event::Trailers(&trailers.into()));

@@ -53,39 +53,39 @@ pub struct BodyPrefix {
     pub partial: bool,
 }
 
-/// Runs an authorization check for the request in `facts`, or for the connection if there is no request.
+/// Runs an authorization check for the request in `info`, or for the connection if there is no request.
 pub fn check(
     worker: &Rc<Worker>,
     authorizer: &Arc<Authorizer>,
     downstream: &Downstream,
-    facts: &StreamInfo<'_>,
+    info: &StreamInfo<'_>,
     body: Option<BodyPrefix>,
 ) -> Local<'static, Authorization> {
     let (worker, authorizer) = (worker.clone(), authorizer.clone());
-    let (head, message) = match authorizer.http.as_ref().zip(facts.request) {
+    let (head, message) = match authorizer.http.as_ref().zip(info.request) {
         Some((http, request)) => (
-            http_check_request(&authorizer, http, request, facts, body.as_ref()),
+            http_check_request(&authorizer, http, request, info, body.as_ref()),
             CheckRequest::default(),
         ),
         None => (
-            callout::head(&authorizer.callee, PATH, facts),
-            grpc_check_request(&authorizer, downstream, facts, body.as_ref()),
+            callout::head(&authorizer.service, PATH, info),
+            grpc_check_request(&authorizer, downstream, info, body.as_ref()),
         ),
     };
     Box::pin(async move {
-        let callee = &authorizer.callee;
+        let service = &authorizer.service;
         let outcome = async {
             match &authorizer.http {
                 Some(http) => {
                     let body = body.map(|it| it.bytes).unwrap_or_default();
-                    from_http_response(http, callout::http(&worker, callee, head?, body).await?)
+                    from_http_response(http, callout::http(&worker, service, head?, body).await?)
                 }
-                None => from_grpc_response(callout::grpc(&worker, callee, head?, &message).await?),
+                None => from_grpc_response(callout::grpc(&worker, service, head?, &message).await?),
             }
         };
         outcome.await.unwrap_or_else(|error| {
             if worker.may_log("authorizer") {
-                tracing::warn!(cluster = %callee.cluster, %error, fails_open = authorizer.fails_open, "external authorization check failed");
+                tracing::warn!(cluster = %service.cluster, %error, fails_open = authorizer.fails_open, "external authorization check failed");
             }
             Authorization::Error
         })
@@ -96,12 +96,13 @@ fn matches_any(names: &[StringMatcher], name: &str) -> bool {
     names.iter().any(|it| matches_string(it, name))
 }
 
-/// Returns the headers that `wanted` selects, excluding framing headers.
-fn select_headers(headers: &Headers, wanted: impl Fn(&HeaderName) -> bool) -> Headers {
-    let kept = headers
+/// Returns the headers that the predicate selects, excluding framing headers.
+fn select_headers(headers: &Headers, selection: impl Fn(&HeaderName) -> bool) -> Headers {
+    let selected = headers
         .iter()
-        .filter(|(name, _)| !FRAMING.contains(name) && wanted(name));
-    kept.map(|(name, value)| (name.clone(), value.clone()))
+        .filter(|(name, _)| !FRAMING.contains(name) && selection(name));
+    selected
+        .map(|(name, value)| (name.clone(), value.clone()))
         .collect()
 }
 
@@ -109,13 +110,13 @@ fn http_check_request(
     authorizer: &Authorizer,
     http: &HttpAuthorizer,
     request: &RequestHead,
-    facts: &StreamInfo<'_>,
+    info: &StreamInfo<'_>,
     body: Option<&BodyPrefix>,
 ) -> Result<RequestHead, CallError> {
     let base = callout::head(
-        &authorizer.callee,
+        &authorizer.service,
         &format!("{}{}", http.path_prefix, request.path),
-        facts,
+        info,
     )?;
     let allowed_headers = authorizer.allowed_headers.as_deref().unwrap_or_default();
     let mut headers = select_headers(&request.headers, |name| {
@@ -162,10 +163,10 @@ fn from_http_response(
         ));
     }
     let edits = |names: &[StringMatcher], action| -> Vec<HeaderEdit> {
-        let named = select_headers(&headers, |name| {
+        let selected = select_headers(&headers, |name| {
             name != HEADERS_TO_REMOVE && matches_any(names, name.as_str())
         });
-        named
+        selected
             .iter()
             .map(|(name, value)| (name.clone(), value.clone(), action))
             .collect()
@@ -206,7 +207,7 @@ fn peer_attributes(address: SocketAddr, principal: Option<&str>) -> Option<Peer>
 fn grpc_check_request(
     authorizer: &Authorizer,
     downstream: &Downstream,
-    facts: &StreamInfo<'_>,
+    info: &StreamInfo<'_>,
     body: Option<&BodyPrefix>,
 ) -> CheckRequest {
     let client = downstream.certificate.as_ref().map(|it| {
@@ -216,14 +217,14 @@ fn grpc_check_request(
             .or(it.dns_names.first())
             .unwrap_or(&it.subject)
     });
-    let start = Duration::from_nanos(facts.start_unix_nanos);
-    let request = facts.request.map(|head| Request {
+    let start = Duration::from_nanos(info.start_unix_nanos);
+    let request = info.request.map(|head| Request {
         time: Some(Timestamp {
             seconds: start.as_secs().cast_signed(),
             nanos: start.subsec_nanos().cast_signed(),
         }),
         http: Some(HttpRequest {
-            protocol: facts.protocol.unwrap_or_default().to_owned(),
+            protocol: info.protocol.unwrap_or_default().to_owned(),
             ..http_attributes(authorizer, head, body)
         }),
     });
@@ -273,12 +274,12 @@ fn http_attributes(
             );
         }
     }
-    if let Some((body, wanted)) = body.zip(authorizer.body) {
+    if let Some((body, selection)) = body.zip(authorizer.body) {
         request
             .headers
             .insert(PARTIAL_BODY.to_owned(), body.partial.to_string());
         request.size = text("content-length").parse().unwrap_or(-1);
-        match wanted.as_bytes {
+        match selection.as_bytes {
             true => request.raw_body = body.bytes.to_vec(),
             false => request.body = String::from_utf8_lossy(&body.bytes).into_owned(),
         }
@@ -290,7 +291,7 @@ fn from_grpc_response(response: CheckResponse) -> Result<Authorization, CallErro
     // The protobuf default status is OK, and some services leave it unset.
     let allowed = response.status.is_none_or(|it| it.code == 0);
     match (allowed, response.http_response) {
-        (_, Some(HttpResponse::ErrorResponse(_))) => Err(CallError::Broken(
+        (_, Some(HttpResponse::ErrorResponse(_))) => Err(CallError::Failed(
             "the service returned an error response".into(),
         )),
         (_, Some(HttpResponse::DeniedResponse(denied))) => Ok(from_denied_response(denied)),

@@ -12,7 +12,8 @@ pub type FastHashBuilder = BuildHasherDefault<FastHasher>;
 
 impl Hasher for FastHasher {
     fn finish(&self) -> u64 {
-        // Only the upper bits depend on all input bits, but hash tables use both ends, so fold them down.
+        // Only the upper bits of the state depend on all input bits. Hash tables use both the upper and the lower bits,
+        // so XOR the upper half into the lower half.
         self.0 ^ (self.0 >> 32)
     }
 

@@ -83,19 +83,19 @@ pub fn choose<'a>(listener: &'a Listener, connection: &Connection<'_>) -> Option
     let candidates = narrow(candidates, |chain| {
         match &*chain.matches.transport_protocol {
             "" => Some(0),
-            wanted => (wanted == transport).then_some(1),
+            required => (required == transport).then_some(1),
         }
     });
     let candidates = narrow(candidates, |chain| {
-        let wanted = &chain.matches.application_protocols;
-        if wanted.is_empty() {
+        let required = &chain.matches.application_protocols;
+        if required.is_empty() {
             return Some(0);
         }
         // Protocols earlier in the client's list rank higher.
         connection
             .protocols
             .iter()
-            .position(|offered| wanted.iter().any(|wanted| **wanted == **offered))
+            .position(|offered| required.iter().any(|required| **required == **offered))
             .map(|at| connection.protocols.len() - at)
     });
     let source = connection.source.ip();

@@ -131,28 +131,29 @@ impl HttpConnection {
         value.to_str().ok().map(|text| self.worker.peer(text))
     }
 
-    /// Returns the destination service for Istio's metrics when the request did not reach one. It is the route's
-    /// service if there is one, or else the request's authority. Gateways omit the authority, because their clients
-    /// could use it to inflate metric cardinality.
+    /// Returns the destination service for Istio's metrics when the request did not reach a service. The result is the
+    /// route's service if there is one, or else the request's authority. Gateways omit the authority, because their
+    /// clients could use it to inflate metric cardinality.
     fn service(&self, exchange: &Exchange) -> Option<Arc<Service>> {
         let worker = &self.worker;
         let by_route = exchange
             .matched_route()
-            .and_then(|stat_prefix| istio::system_cluster_of_route(&stat_prefix.route().name));
+            .and_then(|matched| istio::system_cluster_of_route(&matched.route().name));
         let cluster = exchange.upstream_cluster();
         if let Some(name) = cluster {
             let live = worker.live();
             let found_cluster = live.cluster(name, worker.now());
-            let service = found_cluster.and_then(|cluster| worker.facts(cluster).service);
+            let service =
+                found_cluster.and_then(|cluster| worker.cluster_telemetry(cluster).service);
             if service.is_some() {
                 return service;
             }
         }
         let system = by_route.or_else(|| istio::system_cluster(cluster?));
         if self.inbound {
-            let own = &worker.shared.peer;
-            let name = system.unwrap_or(&own.canonical_service);
-            return worker.service(&own.canonical_service, name, &own.namespace);
+            let local_peer = &worker.shared.peer;
+            let name = system.unwrap_or(&local_peer.canonical_service);
+            return worker.service(&local_peer.canonical_service, name, &local_peer.namespace);
         }
         let target = match self.connection.hcm.use_remote_address {
             true => "",
@@ -191,19 +192,21 @@ impl HttpConnection {
         {
             self.stats.add(HttpStat::RequestReceivedReset);
         }
-        let cluster_facts = exchange.cluster().map(|cluster| worker.facts(cluster));
-        if let Some(facts) = &cluster_facts {
-            facts.stats.codes().add(code);
-            facts.stats.add_many(
+        let cluster_info = exchange
+            .cluster()
+            .map(|cluster| worker.cluster_telemetry(cluster));
+        if let Some(info) = &cluster_info {
+            info.stats.codes().add(code);
+            info.stats.add_many(
                 crate::telemetry::stats::ClusterStat::SentBytes,
                 request_bytes,
             );
-            facts.stats.add_many(
+            info.stats.add_many(
                 crate::telemetry::stats::ClusterStat::ReceivedBytes,
                 response_bytes,
             );
         }
-        let own = || Some(worker.shared.peer.clone());
+        let local_peer = || Some(worker.shared.peer.clone());
         let host = exchange
             .host()
             .and_then(|host| host.labels.workload.as_deref());
@@ -213,14 +216,14 @@ impl HttpConnection {
             } else {
                 Reporter::Source
             },
-            source: if self.inbound { source } else { own() },
+            source: if self.inbound { source } else { local_peer() },
             destination: if self.inbound {
-                own()
+                local_peer()
             } else {
                 host.map(|text| worker.peer(text))
             },
-            service: cluster_facts
-                .and_then(|facts| facts.service)
+            service: cluster_info
+                .and_then(|info| info.service)
                 .or_else(|| self.service(exchange)),
             protocol: if exchange.is_grpc() {
                 Protocol::Grpc
@@ -241,27 +244,27 @@ impl HttpConnection {
             overrides: Vec::new(),
         };
         let hcm = &*self.connection.hcm;
-        let collected = hcm
+        let collector_tracing = hcm
             .tracing
             .as_deref()
             .filter(|it| it.collector.is_some() && exchange.span().is_some());
-        let stored = exchange.span().filter(|_| collected.is_none());
+        let stored_span = exchange.span().filter(|_| collector_tracing.is_none());
         worker.shared.reports.record(
             &labels,
             exchange,
             &outcome,
             request_bytes + response_bytes,
-            stored,
+            stored_span,
         );
-        if self.needs_response_headers() || collected.is_some() {
-            let mut facts = exchange.stream_info(Some(response));
-            facts.bytes_received = request_bytes;
-            facts.bytes_sent = response_bytes;
-            facts.hostname = worker.shared.hostname.as_deref();
-            worker.access_log.log(&hcm.access_logs, &facts);
-            labels.overrides = istio::overrides(&self.downstream.metrics, &facts);
-            if let Some(tracing) = collected {
-                worker.spans.add(worker, tracing, exchange, &facts, &labels);
+        if self.needs_response_headers() || collector_tracing.is_some() {
+            let mut info = exchange.stream_info(Some(response));
+            info.bytes_received = request_bytes;
+            info.bytes_sent = response_bytes;
+            info.hostname = worker.shared.hostname.as_deref();
+            worker.access_log.log(&hcm.access_logs, &info);
+            labels.overrides = istio::overrides(&self.downstream.metrics, &info);
+            if let Some(tracing) = collector_tracing {
+                worker.spans.add(worker, tracing, exchange, &info, &labels);
             }
         }
         worker
@@ -370,15 +373,15 @@ pub async fn serve(
         None => drain,
         // At `max_connection_duration`, the connection is drained rather than closed.
         Some(max) => {
-            let aged = drain.child();
-            let target = aged.clone();
+            let connection_drain = drain.child();
+            let target = connection_drain.clone();
             tokio::task::spawn_local(async move {
                 tokio::select! {
                     () = tokio::time::sleep(max) => target.start(),
                     () = target.closed() => {}
                 }
             });
-            aged
+            connection_drain
         }
     };
     if http2 {
@@ -420,7 +423,7 @@ async fn serve_http1(
     })
     .await;
     match ended {
-        Ended::Refused(error) => record_rejected(&http, &error, begin),
+        Ended::Rejected(error) => record_rejected(&http, &error, begin),
         Ended::TimedOut => http.stats.add(HttpStat::ConnectionIdleTimeout),
         _ => {}
     }
@@ -436,7 +439,7 @@ fn record_rejected(http: &HttpConnection, error: &head::HeadError, begin: Instan
         http.stats.add(HttpStat::RequestTooLarge);
     }
     let text = error.to_string();
-    let facts = trireme_proxy_core::format::StreamInfo {
+    let info = trireme_proxy_core::format::StreamInfo {
         response_code: Some(status.as_u16()),
         response_code_details: Some(&text),
         flags: Flags::DOWNSTREAM_PROTOCOL_ERROR,
@@ -451,7 +454,7 @@ fn record_rejected(http: &HttpConnection, error: &head::HeadError, begin: Instan
     };
     http.worker
         .access_log
-        .log(&http.connection.hcm.access_logs, &facts);
+        .log(&http.connection.hcm.access_logs, &info);
 }
 
 async fn serve_http2(
@@ -499,7 +502,7 @@ async fn serve_http2(
             Ok(h2::server::Ended::Closed) => {}
             Ok(h2::server::Ended::TimedOut) => http.stats.add(HttpStat::ConnectionIdleTimeout),
             Err(error) => {
-                if matches!(error, h2::Broken::Protocol(..)) {
+                if matches!(error, h2::ConnectionError::Protocol(..)) {
                     http.stats.add(HttpStat::ConnectionProtocolError);
                 }
                 tracing::trace!(peer = %http.downstream.peer, %error, "downstream HTTP/2 connection failed");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use trireme_proxy_core::config::Listener;
 
-use crate::client_hello::{self, ClientHello, Peeked};
+use crate::client_hello::{self, ClientHello, PeekResult};
 use crate::detect::{self, Detected};
 use crate::h1::Transport;
 
@@ -80,9 +80,9 @@ fn classify(bytes: &[u8], inspectors: Inspectors) -> Option<Inspection> {
             Detected::Undecided => return None,
             Detected::Tls => {
                 return match client_hello::peek(bytes) {
-                    Peeked::Incomplete => None,
-                    Peeked::NotTls => Some(Inspection::default()),
-                    Peeked::Hello(ClientHello {
+                    PeekResult::Incomplete => None,
+                    PeekResult::NotTls => Some(Inspection::default()),
+                    PeekResult::Hello(ClientHello {
                         server_name,
                         protocols,
                     }) => Some(Inspection {

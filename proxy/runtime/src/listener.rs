@@ -50,7 +50,7 @@ struct Tables {
     /// Listeners that bind a socket, by socket address.
     bound: BTreeMap<SocketAddr, Rc<ActiveListener>>,
     /// Virtual listeners, by original destination.
-    matching: BTreeMap<SocketAddr, Rc<ActiveListener>>,
+    virtual_listeners: BTreeMap<SocketAddr, Rc<ActiveListener>>,
     sockets: BTreeMap<SocketAddr, CancellationToken>,
 }
 
@@ -107,7 +107,7 @@ impl Listeners {
                     next.sockets.insert(address, token);
                     next.bound.insert(address, active.clone());
                 } else {
-                    next.matching.insert(address, active.clone());
+                    next.virtual_listeners.insert(address, active.clone());
                 }
             }
             next.by_name.insert(name.clone(), active);
@@ -141,9 +141,9 @@ impl Listeners {
         };
         let any = SocketAddr::new(any, destination.port());
         tables
-            .matching
+            .virtual_listeners
             .get(&destination)
-            .or_else(|| tables.matching.get(&any))
+            .or_else(|| tables.virtual_listeners.get(&any))
             .cloned()
     }
 
@@ -254,7 +254,7 @@ pub struct Downstream {
 impl Downstream {
     /// Returns the connection's source and original destination.
     #[must_use]
-    pub fn ends(&self) -> ConnectionAddresses {
+    pub fn addresses(&self) -> ConnectionAddresses {
         ConnectionAddresses {
             peer: self.peer,
             destination: self.destination,
@@ -281,17 +281,17 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
             return;
         }
     };
-    let skip_tls = planted::is_enabled(Bug::PlaintextLetIn)
+    let skip_tls = planted::is_enabled(Bug::PlaintextAccepted)
         && !inspection.tls
         && active.listener.direction == TrafficDirection::Inbound;
-    let facts = filter_chain::Connection {
+    let properties = filter_chain::Connection {
         destination,
         source: accepted.peer,
         server_name: inspection.server_name.as_deref(),
         tls: inspection.tls || skip_tls,
         protocols: &inspection.protocols,
     };
-    let Some(selected) = filter_chain::choose(&active.listener, &facts) else {
+    let Some(selected) = filter_chain::choose(&active.listener, &properties) else {
         worker.no_filter_chain(&active, accepted.peer, destination, &inspection);
         return;
     };
@@ -331,7 +331,7 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
 }
 
 /// A connection after optional TLS termination.
-struct Secured {
+struct TlsTermination {
     transport: Transport,
     /// The negotiated ALPN protocol.
     protocol: Option<Vec<u8>>,
@@ -346,9 +346,9 @@ async fn terminate_tls(
     from: SocketAddr,
     transport: Transport,
     skip_tls: bool,
-) -> Option<Secured> {
+) -> Option<TlsTermination> {
     let Some(tls) = chain.tls.as_ref().filter(|_| !skip_tls) else {
-        return Some(Secured {
+        return Some(TlsTermination {
             transport,
             protocol: None,
             certificate: None,
@@ -379,7 +379,7 @@ async fn terminate_tls(
                 presented.map(|presented| peer_cert::client(presented, details, &server_tls.uris));
             // Close the connection if the client certificate cannot be parsed.
             let certificate = certificate.transpose().ok()?.map(Arc::new);
-            Some(Secured {
+            Some(TlsTermination {
                 transport: Transport::new(Box::new(stream) as Stream, BytesMut::new()),
                 protocol,
                 certificate,

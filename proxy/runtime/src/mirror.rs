@@ -42,7 +42,7 @@ async fn send_and_discard(http: &Rc<HttpConnection>, mirrored: MirrorRequest, bo
         &mirrored.host,
         Priority::Default,
         protocol,
-        Some(http.downstream.ends()),
+        Some(http.downstream.addresses()),
         Some(&authority),
     );
     let Ok(pool) = pool else { return };
@@ -73,7 +73,7 @@ async fn send_and_discard(http: &Rc<HttpConnection>, mirrored: MirrorRequest, bo
                 break Outcome::Status(received.status.as_u16());
             }
             Progress::Failed(Failure::Overflow | Failure::Client) => return,
-            Progress::Failed(Failure::Broken(..)) => break Outcome::ConnectFailed,
+            Progress::Failed(Failure::Reset(..)) => break Outcome::ConnectFailed,
         }
     };
     let now = http.worker.now();

@@ -52,8 +52,8 @@ struct PodWorkers {
 
 /// Serves the pods enrolled in `directory` until none is left.
 pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
-    let within = |name: &str| directory.join(name);
-    let _lock = lock_pid_file(&within("proxy.pid")).with_context(|| {
+    let path_of = |name: &str| directory.join(name);
+    let _lock = lock_pid_file(&path_of("proxy.pid")).with_context(|| {
         format!(
             "failed to acquire the node proxy lock in {}",
             directory.display()
@@ -61,7 +61,7 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
     })?;
     raise_fd_limit();
     let listener = listen(directory)
-        .with_context(|| format!("failed to listen on {}", within("proxy.sock").display()))?;
+        .with_context(|| format!("failed to listen on {}", path_of("proxy.sock").display()))?;
     let mut workers = PodWorkers {
         serving: BTreeMap::new(),
         stopping: Vec::new(),
@@ -70,12 +70,12 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
     let (rescan_sender, mut rescan_requests) = watch::channel(());
     let mut _agent = None;
     loop {
-        if let Err(error) = workers.reconcile(&within("pods")) {
+        if let Err(error) = workers.reconcile(&path_of("pods")) {
             tracing::warn!(%error, "failed to list enrolled pods; continuing with the known ones");
         } else if workers.serving.is_empty() {
             break;
         }
-        if let Err(error) = rotate(&within(LOG)) {
+        if let Err(error) = rotate(&path_of(LOG)) {
             tracing::debug!(%error, "failed to rotate the log");
         }
         tokio::select! {

@@ -8,8 +8,8 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::shared::Shared;
 
-/// Maximum sleep between checks. A cluster's first use does not wake the task, so its first sweep, due one interval
-/// later, is noticed within this time.
+/// Maximum sleep between checks. The first use of a cluster schedules a sweep but does not wake this task, so the task
+/// polls to notice new sweeps within this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs outlier detection sweeps and never returns.
@@ -20,7 +20,7 @@ pub async fn run(shared: Arc<Shared>) {
         let delay = match shared.live().next_sweep() {
             Some(due) if due <= now => {
                 for change in shared.live().sweep(now, &mut rng) {
-                    tracing::debug!(%change, "outlier");
+                    tracing::debug!(%change, "outlier detection changed the state of a host");
                 }
                 continue;
             }

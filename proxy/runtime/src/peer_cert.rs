@@ -171,14 +171,14 @@ pub fn client(
         if details.subject {
             parts.push(format!("Subject=\"{subject}\""));
         }
-        for (wanted, kind, names) in [
+        for (is_enabled, kind, names) in [
             (details.uri, "URI", &names.uris),
             (details.dns, "DNS", &names.dns),
         ] {
-            if wanted && names.is_empty() && kind == "URI" {
+            if is_enabled && names.is_empty() && kind == "URI" {
                 parts.push(format!("{kind}="));
             }
-            let names = names.iter().filter(|_| wanted);
+            let names = names.iter().filter(|_| is_enabled);
             parts.extend(names.map(|name| format!("{kind}={name}")));
         }
         let boxed = |names: &[String]| names.iter().map(|name| name.as_str().into()).collect();

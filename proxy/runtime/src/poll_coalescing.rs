@@ -12,10 +12,11 @@ use tokio::time::Instant;
 
 /// Maximum interval between polls. A longer one saves little.
 const MAX_POLL_INTERVAL: Duration = Duration::from_micros(400);
-/// The poll interval is the mean response time divided by this. A request and its response each wait half an interval
-/// on average.
+/// The poll interval is the mean response time divided by this value. A request and its response each wait half an
+/// interval on average.
 const LATENCY_DIVISOR: u32 = 2;
-/// Minimum mean number of requests per poll interval. A timer costs as much as two wake-ups.
+/// Minimum mean number of requests per poll interval for coalescing to pay off. Sleeping on a timer costs as much CPU
+/// as two wake-ups by I/O.
 const MIN_REQUESTS_PER_POLL: u32 = 2;
 /// Request rate below which a worker has spare CPU and does not coalesce.
 const MIN_REQUESTS_PER_SECOND: u32 = 10_000;

@@ -162,7 +162,8 @@ impl Drop for StreamSlot {
         self.0.streams.set(self.0.streams.get().saturating_sub(1));
         self.0.idle_since.set(Instant::now());
         if self.0.saturated.take() {
-            // The connection's task offers the slot, after this request has released its circuit breaker permits.
+            // Wake the connection's task, which offers the freed slot to pending requests. By the time that task runs,
+            // this request has released its circuit breaker permits.
             self.0.freed.set(true);
             if let Some(task) = self.0.task.get() {
                 task.wake_by_ref();
@@ -530,7 +531,7 @@ impl HostPool {
                     self.connect_for_pending();
                     return;
                 }
-                Err(Ok((Lease::Http1(back), _))) => connection = back,
+                Err(Ok((Lease::Http1(returned), _))) => connection = returned,
                 Err(_) => return,
             }
         }
@@ -661,7 +662,8 @@ async fn connect(pool: Rc<HostPool>, mut guard: ConnectionGuard) {
         usage: usage.clone(),
     });
     pool.offer_streams(Stalled::Avoid);
-    // The requests that did not fit must not depend on this connection's streams, which may stall.
+    // Open more connections for the requests that are still pending. They must not wait for a stream on this
+    // connection, because its streams may stall.
     pool.connect_for_pending();
     let weak = Rc::downgrade(&pool);
     let idle_timeout = pool.idle_timeout;
@@ -754,12 +756,15 @@ async fn watch_idle(pool: Weak<HostPool>) {
                 }
                 let oldest = idle.iter().map(|one| one.since).min();
                 let earliest_created = idle.iter().map(|one| one.connection.created).min();
-                let aged = earliest_created.and_then(|created| Some(created + pool.max_age?));
+                let max_age_deadline =
+                    earliest_created.and_then(|created| Some(created + pool.max_age?));
                 deadline.set(
                     oldest
                         .and_then(|since| pool.idle_timeout.map(|timeout| since + timeout))
-                        .map_or(aged, |timed_out| {
-                            Some(aged.map_or(timed_out, |aged| timed_out.min(aged)))
+                        .map_or(max_age_deadline, |timed_out| {
+                            Some(max_age_deadline.map_or(timed_out, |max_age_deadline| {
+                                timed_out.min(max_age_deadline)
+                            }))
                         })
                         .or_else(|| {
                             // No connection is idle. Check again after one idle timeout.

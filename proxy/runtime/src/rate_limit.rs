@@ -52,13 +52,13 @@ fn headers(list: &[Header]) -> Headers {
 }
 
 async fn should_rate_limit(worker: &Worker, query: &RateLimitQuery) -> Option<RateLimitVerdict> {
-    let callee = ExternalService {
+    let service = ExternalService {
         cluster: query.filter.cluster.clone(),
         timeout: query.filter.timeout,
         ..ExternalService::default()
     };
-    let head = callout::head(&callee, PATH, &StreamInfo::default()).ok()?;
-    let response: RateLimitResponse = callout::grpc(worker, &callee, head, &message(query))
+    let head = callout::head(&service, PATH, &StreamInfo::default()).ok()?;
+    let response: RateLimitResponse = callout::grpc(worker, &service, head, &message(query))
         .await
         .ok()?;
     let response_headers = headers(&response.response_headers_to_add);

@@ -141,16 +141,16 @@ impl Recorder {
         if let [only] = recording.chunks.as_slice() {
             return Some(only.clone());
         }
-        let mut whole = BytesMut::with_capacity(recording.bytes);
+        let mut body = BytesMut::with_capacity(recording.bytes);
         for chunk in &recording.chunks {
-            whole.extend_from_slice(chunk);
+            body.extend_from_slice(chunk);
         }
-        Some(whole.freeze())
+        Some(body.freeze())
     }
 }
 
-/// Headroom required before reading ahead in a body that an attempt has already consumed. A chunk that exceeded the
-/// limit would be lost.
+/// Free buffer space that is required before reading ahead in a body that an attempt has already started to read. A
+/// chunk that exceeded the buffer limit would be discarded, and so would never be sent upstream.
 const READ_AHEAD_HEADROOM_BYTES: usize = 64 * 1024;
 
 impl Recording {

@@ -347,11 +347,11 @@ impl Shared {
         self.configured.store(true, Ordering::Release);
     }
 
-    pub(crate) fn worker_starts(&self) {
+    pub(crate) fn worker_started(&self) {
         self.workers.fetch_add(1, Ordering::AcqRel);
     }
 
-    pub(crate) fn worker_listens(&self) {
+    pub(crate) fn worker_listening(&self) {
         self.workers_listening.fetch_add(1, Ordering::AcqRel);
     }
 

@@ -98,13 +98,13 @@ struct Connected {
     _open: Option<OpenConnection>,
 }
 
-struct Failed {
+struct ConnectFailure {
     flags: Flags,
     details: Option<&'static str>,
     reason: String,
 }
 
-impl Failed {
+impl ConnectFailure {
     fn new(flags: Flags, details: &'static str) -> Self {
         Self {
             flags,
@@ -120,9 +120,9 @@ async fn connect(
     proxy: &TcpProxy,
     cluster: &Arc<ClusterState>,
     attempts: &mut u32,
-) -> Result<Connected, Failed> {
+) -> Result<Connected, ConnectFailure> {
     let max = proxy.max_connect_attempts.max(1);
-    let choice = LbContext {
+    let lb_context = LbContext {
         hash: hash(proxy, downstream),
         labels: &proxy.metadata_match,
         destination: Some(downstream.destination),
@@ -130,18 +130,18 @@ async fn connect(
     };
     loop {
         let now = worker.now();
-        let Some(token) = cluster
+        let Some(permit) = cluster
             .breaker
             .try_acquire(Priority::Default, Resource::Connections)
         else {
             upstream::ClusterStats::inc(&cluster.stats.upstream_cx_overflow);
-            return Err(Failed::new(
+            return Err(ConnectFailure::new(
                 Flags::UPSTREAM_OVERFLOW,
                 "upstream_cx_overflow",
             ));
         };
-        let Some(host) = worker.with_rng(|rng| cluster.choose(&choice, now, rng)) else {
-            return Err(Failed::new(
+        let Some(host) = worker.with_rng(|rng| cluster.choose(&lb_context, now, rng)) else {
+            return Err(ConnectFailure::new(
                 Flags::NO_HEALTHY_UPSTREAM,
                 "no_healthy_upstream",
             ));
@@ -149,7 +149,7 @@ async fn connect(
         let open = OpenConnection::new(&host, cluster.breaker.max_connections_per_host());
         *attempts += 1;
         upstream::ClusterStats::inc(&cluster.stats.upstream_cx_total);
-        let client = Some(downstream.ends());
+        let client = Some(downstream.addresses());
         let dialed = match worker.dialer(cluster, &host, client, None, &[], None) {
             Ok(dialer) => dialer.dial().await,
             Err(error) => Err(PoolError::Connect(error.to_string())),
@@ -164,7 +164,7 @@ async fn connect(
                     stream,
                     identity: worker::expected_identity(&cluster.config, &host),
                     host,
-                    _token: token,
+                    _token: permit,
                     _open: open,
                 });
             }
@@ -179,7 +179,7 @@ async fn connect(
                 if *attempts >= max {
                     let flags =
                         Flags::UPSTREAM_CONNECTION_FAILURE | Flags::UPSTREAM_RETRY_LIMIT_EXCEEDED;
-                    return Err(Failed {
+                    return Err(ConnectFailure {
                         flags,
                         details: None,
                         reason: error.to_string(),
@@ -229,11 +229,13 @@ pub async fn serve(
     let live = worker.live();
     let cluster = live.cluster(&name, worker.now()).cloned();
     drop(live);
-    let cluster_facts = cluster.as_ref().map(|cluster| worker.facts(cluster));
+    let cluster_info = cluster
+        .as_ref()
+        .map(|cluster| worker.cluster_telemetry(cluster));
     let inbound = downstream.active.listener.direction == TrafficDirection::Inbound;
-    let mut facts = StreamInfo {
+    let mut info = StreamInfo {
         upstream_cluster: Some(&name),
-        ..base_facts(worker, &downstream, begin)
+        ..base_stream_info(worker, &downstream, begin)
     };
     let mut labels = Labels {
         reporter: if inbound {
@@ -243,8 +245,8 @@ pub async fn serve(
         },
         source: (!inbound).then(|| worker.shared.peer.clone()),
         destination: inbound.then(|| worker.shared.peer.clone()),
-        service: match &cluster_facts {
-            Some(facts) if facts.service.is_some() => facts.service.clone(),
+        service: match &cluster_info {
+            Some(info) if info.service.is_some() => info.service.clone(),
             _ => istio::system_cluster(&name).and_then(|name| worker.service("", name, "")),
         },
         protocol: Protocol::Tcp,
@@ -252,19 +254,22 @@ pub async fn serve(
         flags: Flags::NONE,
         grpc_status: None,
         mtls: inbound && downstream.certificate.is_some(),
-        principal: facts.peer_identity.filter(|_| inbound).map(Arc::from),
-        overrides: istio::overrides(&downstream.metrics, &facts),
+        principal: info.peer_identity.filter(|_| inbound).map(Arc::from),
+        overrides: istio::overrides(&downstream.metrics, &info),
     };
     let mut attempts = 0;
     let connected = match &cluster {
         Some(cluster) => connect(worker, &downstream, proxy, cluster, &mut attempts).await,
         None => {
             stats.add(TcpStat::NoRoute);
-            Err(Failed::new(Flags::NO_CLUSTER_FOUND, "cluster_not_found"))
+            Err(ConnectFailure::new(
+                Flags::NO_CLUSTER_FOUND,
+                "cluster_not_found",
+            ))
         }
     };
     let mut reason = String::new();
-    match (connected, cluster_facts) {
+    match (connected, cluster_info) {
         (Ok(connected), Some(cluster)) => {
             if !inbound {
                 labels.principal = connected.identity;
@@ -286,7 +291,7 @@ pub async fn serve(
                 reported: (0, 0),
                 next_report: begin + REPORT_INTERVAL,
             };
-            facts.upstream_host = Some(connected.host.address);
+            info.upstream_host = Some(connected.host.address);
             let _active = ActiveConnection::new(&cluster.stats);
             match join(
                 &downstream,
@@ -299,21 +304,21 @@ pub async fn serve(
             {
                 tunnel::Outcome::Idle => stats.add(TcpStat::IdleTimeout),
                 tunnel::Outcome::FirstFailed(_) => {
-                    facts.flags = Flags::DOWNSTREAM_CONNECTION_TERMINATION
+                    info.flags = Flags::DOWNSTREAM_CONNECTION_TERMINATION
                 }
                 tunnel::Outcome::SecondFailed(_) => {
-                    facts.flags = Flags::UPSTREAM_CONNECTION_TERMINATION
+                    info.flags = Flags::UPSTREAM_CONNECTION_TERMINATION
                 }
                 tunnel::Outcome::Finished => {}
             }
-            facts.bytes_received = counter.received;
-            facts.bytes_sent = counter.sent;
-            counter.labels.flags = facts.flags;
+            info.bytes_received = counter.received;
+            info.bytes_sent = counter.sent;
+            counter.labels.flags = info.flags;
             counter.report(true);
         }
         (Err(failed), _) => {
-            facts.flags = failed.flags;
-            facts.response_code_details = failed.details;
+            info.flags = failed.flags;
+            info.response_code_details = failed.details;
             reason = failed.reason;
             labels.flags = failed.flags;
             worker.metrics.opened(labels.clone());
@@ -321,14 +326,18 @@ pub async fn serve(
         }
         (Ok(_), None) => {}
     }
-    facts.upstream_transport_failure_reason = Some(&*reason).filter(|reason| !reason.is_empty());
-    facts.upstream_attempts = attempts;
-    facts.duration = Some(begin.elapsed());
-    worker.access_log.log(&proxy.access_logs, &facts);
+    info.upstream_transport_failure_reason = Some(&*reason).filter(|reason| !reason.is_empty());
+    info.upstream_attempts = attempts;
+    info.duration = Some(begin.elapsed());
+    worker.access_log.log(&proxy.access_logs, &info);
 }
 
 /// Returns the access log fields that every connection has.
-fn base_facts<'a>(worker: &Worker, downstream: &'a Downstream, begin: Instant) -> StreamInfo<'a> {
+fn base_stream_info<'a>(
+    worker: &Worker,
+    downstream: &'a Downstream,
+    begin: Instant,
+) -> StreamInfo<'a> {
     StreamInfo {
         start_unix_nanos: worker.shared.unix_nanos(begin),
         downstream_remote_address: Some(downstream.peer),
@@ -345,12 +354,12 @@ fn base_facts<'a>(worker: &Worker, downstream: &'a Downstream, begin: Instant) -
 
 /// Writes the access log entry for a connection that authorization denied.
 pub fn log_denied(worker: &Worker, downstream: &Downstream, proxy: &TcpProxy, details: &str) {
-    let facts = StreamInfo {
+    let info = StreamInfo {
         connection_termination_details: Some(details),
         duration: Some(Duration::ZERO),
-        ..base_facts(worker, downstream, Instant::now())
+        ..base_stream_info(worker, downstream, Instant::now())
     };
-    worker.access_log.log(&proxy.access_logs, &facts);
+    worker.access_log.log(&proxy.access_logs, &info);
 }
 
 async fn join(

@@ -214,7 +214,7 @@ fn provider_with_suites(names: &[Arc<str>]) -> Arc<CryptoProvider> {
         return provider();
     }
     let mut provider = rustls::crypto::ring::default_provider();
-    let named = |suite: CipherSuite| {
+    let is_enabled = |suite: CipherSuite| {
         let mut all = names.iter().flat_map(|name| {
             let name = name.trim_start_matches('[').trim_end_matches(']');
             name.split('|')
@@ -222,7 +222,9 @@ fn provider_with_suites(names: &[Arc<str>]) -> Arc<CryptoProvider> {
         let known = SUITES.iter().find(|(_, known)| *known == suite);
         known.is_none_or(|(known, _)| all.any(|name| name == *known))
     };
-    provider.cipher_suites.retain(|suite| named(suite.suite()));
+    provider
+        .cipher_suites
+        .retain(|suite| is_enabled(suite.suite()));
     Arc::new(provider)
 }
 
@@ -262,8 +264,8 @@ pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<ServerTls>, 
         .ok_or_else(|| TlsError::Secret("the listener has no certificate".into()))?;
     let certificate = chain(&load(certificate, Part::Chain, secrets)?)?;
     let private_key = key(&load(private_key, Part::Key, secrets)?)?;
-    let own = certificate.first().map(peer_cert::names).transpose();
-    let uris = own.ok().flatten().unwrap_or_default().uris;
+    let leaf_names = certificate.first().map(peer_cert::names).transpose();
+    let uris = leaf_names.ok().flatten().unwrap_or_default().uris;
     let mut config = builder.with_single_cert(certificate, private_key)?;
     config.alpn_protocols = alpn(&tls.alpn);
     Ok(Arc::new(ServerTls {
@@ -301,9 +303,9 @@ impl CertConstraints {
             }
         }
         if !self.san_matchers.is_empty() {
-            let present = peer_cert::names(certificate)?;
-            let mut present = present.all();
-            if !present.any(|name| {
+            let presented = peer_cert::names(certificate)?;
+            let mut presented = presented.all();
+            if !presented.any(|name| {
                 self.san_matchers
                     .iter()
                     .any(|matcher| san_matches(matcher, name))
@@ -396,7 +398,8 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-/// Verifies a server as Envoy does: the chain only if a CA bundle is configured, and names only if matchers are.
+/// Verifies a server certificate as Envoy does. The chain is verified only if a CA bundle is configured, and the SANs
+/// only if SAN matchers are configured.
 #[derive(Debug)]
 struct ServerVerifier {
     roots: Option<Arc<RootCertStore>>,
@@ -408,7 +411,7 @@ struct ServerVerifier {
 
 /// Returns true if a SAN satisfies a matcher. A wildcard SAN such as `*.example.com` matches any name with exactly one
 /// more label.
-fn san_matches(matcher: &StringMatcher, present: &str) -> bool {
+fn san_matches(matcher: &StringMatcher, presented: &str) -> bool {
     let fold = |text: &str| {
         if matcher.ignore_case {
             text.to_ascii_lowercase()
@@ -416,20 +419,20 @@ fn san_matches(matcher: &StringMatcher, present: &str) -> bool {
             text.to_owned()
         }
     };
-    let present = fold(present);
+    let presented = fold(presented);
     match &matcher.pattern {
         StringMatch::Exact(name) => {
             let name = fold(name);
-            let by_wildcard = present.strip_prefix("*.").is_some_and(|parent| {
+            let by_wildcard = presented.strip_prefix("*.").is_some_and(|parent| {
                 name.split_once('.')
                     .is_some_and(|(label, rest)| !label.is_empty() && rest == parent)
             });
-            present == name || by_wildcard
+            presented == name || by_wildcard
         }
-        StringMatch::Prefix(start) => present.starts_with(&fold(start)),
-        StringMatch::Suffix(end) => present.ends_with(&fold(end)),
-        StringMatch::Contains(part) => present.contains(&fold(part)),
-        StringMatch::Regex(pattern) => pattern.matches(&present),
+        StringMatch::Prefix(start) => presented.starts_with(&fold(start)),
+        StringMatch::Suffix(end) => presented.ends_with(&fold(end)),
+        StringMatch::Contains(part) => presented.contains(&fold(part)),
+        StringMatch::Regex(pattern) => pattern.matches(&presented),
     }
 }
 

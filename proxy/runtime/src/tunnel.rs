@@ -172,7 +172,7 @@ pub async fn join(
 }
 
 /// Copies bytes until the tunnel ends. Returns `None` if, after `relay_after`, the tunnel is busy enough for the relay.
-/// `moved` is the time at which data last moved.
+/// `moved` is the time at which data was last transferred.
 async fn copy_bidirectional(
     [first, second]: &mut [Side; 2],
     idle_timeout: Option<Duration>,

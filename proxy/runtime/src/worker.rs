@@ -93,7 +93,7 @@ struct CachedTls<T, C> {
 
 /// Cached per-cluster data for telemetry.
 #[derive(Clone)]
-pub struct ClusterFacts {
+pub struct ClusterTelemetry {
     /// Envoy statistics that the core does not track.
     pub stats: Arc<ClusterStats>,
     /// The service that the cluster represents.
@@ -123,7 +123,7 @@ pub struct Worker {
     live: RefCell<Arc<LiveConfig>>,
     rng: RefCell<ChaCha8Rng>,
     pools: RefCell<HashMap<PoolKey, PoolEntry, FastHashBuilder>>,
-    facts: RefCell<HashMap<usize, ClusterFacts, FastHashBuilder>>,
+    cluster_telemetry: RefCell<HashMap<usize, ClusterTelemetry, FastHashBuilder>>,
     peers: RefCell<Map<Arc<str>, Arc<Peer>>>,
     extra_services: RefCell<Vec<Arc<Service>>>,
     server_tls_cache: RefCell<Vec<CachedTls<DownstreamTls, tls::ServerTls>>>,
@@ -135,15 +135,16 @@ pub struct Worker {
 
 /// Maximum number of cached peer metadata entries. There is one per workload, not per request.
 const MAX_PEERS: usize = 4096;
-/// Maximum number of services that only clients name, such as external hosts or routes with direct responses. They are
-/// searched linearly, and each creates its own metric series.
+/// Maximum number of services in metric labels that have no cluster, such as external hosts that appear only in a
+/// request's authority, or routes with direct responses. They are searched linearly, and each creates its own metric
+/// series.
 const MAX_EXTRA_SERVICES: usize = 64;
 
 impl Worker {
     /// Creates a worker. It has no listeners until [`Worker::run`] applies a configuration.
     #[must_use]
     pub fn new(shared: Arc<Shared>, net: Rc<dyn Net>, drain: Drain) -> Rc<Self> {
-        shared.worker_starts();
+        shared.worker_started();
         Rc::new(Self {
             connections: Connections(shared.clone()),
             metrics: shared.new_metrics(),
@@ -156,7 +157,7 @@ impl Worker {
             spans: Exporter::default(),
             logged: RefCell::default(),
             pools: RefCell::default(),
-            facts: RefCell::default(),
+            cluster_telemetry: RefCell::default(),
             peers: RefCell::default(),
             extra_services: RefCell::default(),
             server_tls_cache: RefCell::default(),
@@ -197,14 +198,14 @@ impl Worker {
         self.retire_pools(&live);
         listener::apply(self, live.snapshot()).await;
         if !live.snapshot().listeners.is_empty() && !self.listening.replace(true) {
-            self.shared.worker_listens();
+            self.shared.worker_listening();
         }
     }
 
     /// Drains the pools of removed hosts and of clusters whose connection settings have changed.
     fn retire_pools(&self, live: &LiveConfig) {
         let clusters = &live.snapshot().clusters;
-        let mut gone = Vec::new();
+        let mut retired = Vec::new();
         self.pools.borrow_mut().retain(|_, entry| {
             let same = clusters.get(&entry.config.name).is_some_and(|now| {
                 Arc::ptr_eq(now, &entry.config)
@@ -215,18 +216,20 @@ impl Worker {
             });
             let keep = same && !entry.pool.host.is_removed();
             if !keep {
-                gone.push(entry.pool.clone());
+                retired.push(entry.pool.clone());
             }
             keep
         });
-        for pool in gone {
+        for pool in retired {
             pool.retire();
         }
         let known: Vec<usize> = live
             .in_use()
             .map(|cluster| Arc::as_ptr(&cluster.stats) as usize)
             .collect();
-        self.facts.borrow_mut().retain(|key, _| known.contains(key));
+        self.cluster_telemetry
+            .borrow_mut()
+            .retain(|key, _| known.contains(key));
     }
 
     fn prune(&self) {
@@ -257,9 +260,9 @@ impl Worker {
         self.rng.borrow_mut().next_u64()
     }
 
-    /// Calls `decide` with the worker's random number generator.
-    pub fn with_rng<T>(&self, decide: impl FnOnce(&mut ChaCha8Rng) -> T) -> T {
-        decide(&mut self.rng.borrow_mut())
+    /// Calls `operation` with the worker's random number generator.
+    pub fn with_rng<T>(&self, operation: impl FnOnce(&mut ChaCha8Rng) -> T) -> T {
+        operation(&mut self.rng.borrow_mut())
     }
 
     /// Allocates a connection ID.
@@ -295,10 +298,10 @@ impl Worker {
 
     /// Returns the cached telemetry data of a cluster.
     #[must_use]
-    pub fn facts(&self, cluster: &ClusterState) -> ClusterFacts {
+    pub fn cluster_telemetry(&self, cluster: &ClusterState) -> ClusterTelemetry {
         let key = Arc::as_ptr(&cluster.stats) as usize;
-        let mut facts = self.facts.borrow_mut();
-        let entry = facts.entry(key).or_insert_with(|| ClusterFacts {
+        let mut cache = self.cluster_telemetry.borrow_mut();
+        let entry = cache.entry(key).or_insert_with(|| ClusterTelemetry {
             stats: self.shared.registry.cluster(&cluster.config.name),
             service: cluster
                 .config
@@ -408,7 +411,7 @@ impl Worker {
             return Ok(entry.pool.clone());
         }
         let dialer = dialer()?;
-        let stats = self.facts(cluster).stats;
+        let stats = self.cluster_telemetry(cluster).stats;
         let pool = HostPool::new(
             cluster.clone(),
             host.clone(),
@@ -532,13 +535,13 @@ impl Worker {
     /// Logs a connection that matches no filter chain.
     pub(crate) fn no_filter_chain(
         &self,
-        served: &ActiveListener,
+        active: &ActiveListener,
         peer: SocketAddr,
         destination: SocketAddr,
-        existing: &Inspection,
+        inspection: &Inspection,
     ) {
         self.access_log.log(
-            &served.listener.access_logs,
+            &active.listener.access_logs,
             &StreamInfo {
                 flags: Flags::NO_ROUTE_FOUND,
                 response_code: Some(0),
@@ -547,7 +550,7 @@ impl Worker {
                 downstream_remote_address: Some(peer),
                 downstream_direct_remote_address: Some(peer),
                 downstream_local_address: Some(destination),
-                requested_server_name: existing.server_name.as_deref(),
+                requested_server_name: inspection.server_name.as_deref(),
                 ..StreamInfo::default()
             },
         );
@@ -558,7 +561,7 @@ impl Worker {
 fn tls_context<'a>(config: &'a Cluster, host: &Host) -> Option<&'a Arc<UpstreamTls>> {
     for one in &config.tls_matches {
         let present = &host.labels.transport;
-        if one.labels.iter().all(|wanted| present.contains(wanted)) {
+        if one.labels.iter().all(|label| present.contains(label)) {
             return one.tls.as_ref();
         }
     }

@@ -296,7 +296,10 @@ fn sends_100_continue_when_body_is_read() {
         assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
         stream.write_all(b"abc").await.expect("write");
         let mut response = String::new();
-        stream.read_to_string(&mut response).await.expect("answer");
+        stream
+            .read_to_string(&mut response)
+            .await
+            .expect("read the response");
         assert!(
             response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with("POST / 3"),
             "{response}"
@@ -321,7 +324,10 @@ fn streams_a_body_through() {
             while !String::from_utf8_lossy(&seen).contains(part) {
                 let mut buffer = [0_u8; 1024];
                 let read = stream.read(&mut buffer).await.expect("read");
-                assert!(read > 0, "closed early");
+                assert!(
+                    read > 0,
+                    "the connection closed before the chunk was echoed"
+                );
                 seen.extend_from_slice(&buffer[..read]);
             }
         }
@@ -352,7 +358,9 @@ fn drain_sends_connection_close_then_closes_idle() {
             .await
             .expect("write");
         let mut response = String::new();
-        busy.read_to_string(&mut response).await.expect("answer");
+        busy.read_to_string(&mut response)
+            .await
+            .expect("read the response");
         assert!(
             response.contains("connection: close") && response.ends_with("GET /b 0"),
             "{response}"
@@ -412,18 +420,18 @@ fn parser_accepts_exactly_valid_header_value_bytes() {
 
 #[test]
 fn connection_header_cannot_strip_x_forwarded_for() {
-    for named in [
+    for listed in [
         &b"x-forwarded-for"[..],
         b"\xff, X-Forwarded-For",
         b"a,\tx-forwarded-for ",
     ] {
         let bytes = [
             b"GET / HTTP/1.1\r\nhost: a\r\nconnection: ",
-            named,
+            listed,
             b"\r\n\r\n",
         ]
         .concat();
-        assert!(request(&bytes).is_err(), "{}", named.escape_ascii());
+        assert!(request(&bytes).is_err(), "{}", listed.escape_ascii());
     }
 }
 

@@ -187,7 +187,7 @@ fn sorted(fields: &[(u32, Field)], bytes: &[u8]) -> Option<Vec<u8>> {
     let mut map = 0;
     let mut rest = bytes;
     while !rest.is_empty() {
-        let whole = rest;
+        let input = rest;
         let (field, payload, after) = field(rest)?;
         rest = after;
         if field != map {
@@ -209,7 +209,7 @@ fn sorted(fields: &[(u32, Field)], bytes: &[u8]) -> Option<Vec<u8>> {
                 };
                 write(&mut out, field, &inner);
             }
-            _ => out.extend_from_slice(&whole[..whole.len() - after.len()]),
+            _ => out.extend_from_slice(&input[..input.len() - after.len()]),
         }
     }
     flush(&mut out, map, &mut entries);
@@ -343,9 +343,9 @@ mod tests {
 
     #[test]
     fn metadata_round_trips() {
-        let mut some = None;
-        metadata::set_object(&mut some, "/apis/x");
-        let bytes = encode(some.as_ref().expect("set"));
+        let mut object_metadata = None;
+        metadata::set_object(&mut object_metadata, "/apis/x");
+        let bytes = encode(object_metadata.as_ref().expect("set"));
         let read = Metadata::decode(bytes.as_slice()).expect("valid");
         assert_eq!(metadata::object(Some(&read)), Some("/apis/x"));
     }

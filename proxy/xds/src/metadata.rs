@@ -162,9 +162,9 @@ pub fn set_true(metadata: &mut Option<Metadata>, field: &str) {
 }
 
 pub fn is_set(metadata: Option<&Metadata>, field: &str) -> bool {
-    let told = filter(metadata, ISTIO).and_then(|fields| fields.fields.get(field));
+    let flag = filter(metadata, ISTIO).and_then(|fields| fields.fields.get(field));
     matches!(
-        told.and_then(|value| value.kind.as_ref()),
+        flag.and_then(|value| value.kind.as_ref()),
         Some(Kind::BoolValue(true))
     )
 }
@@ -236,8 +236,13 @@ pub const IDENTITY: &str = "identity";
 
 /// Marks an endpoint as accepting mTLS and records its expected identity.
 pub fn set_identity(metadata: &mut Option<Metadata>, identity: &str) {
-    let (mode, mutual) = MTLS_LABEL;
-    set(metadata, ENVOY_TRANSPORT_SOCKET_MATCH, mode, string(mutual));
+    let (mode, mode_value) = MTLS_LABEL;
+    set(
+        metadata,
+        ENVOY_TRANSPORT_SOCKET_MATCH,
+        mode,
+        string(mode_value),
+    );
     set(
         metadata,
         ENVOY_TRANSPORT_SOCKET_MATCH,
@@ -298,19 +303,19 @@ mod tests {
             namespace: "shop".into(),
         }];
         set_services(&mut metadata, &services);
-        let workload_of = Workload {
+        let expected_workload = Workload {
             name: "a-v1".into(),
             namespace: "shop".into(),
             canonical_name: "a".into(),
             canonical_revision: "v1".into(),
             cluster: "Kubernetes".into(),
         };
-        set_workload(&mut metadata, &workload_of);
+        set_workload(&mut metadata, &expected_workload);
         set_labels(&mut metadata, [("version", "v1")]);
         let metadata = metadata.as_ref();
         assert_eq!(object(metadata), Some("/apis/a"));
         assert_eq!(super::services(metadata), services);
-        assert_eq!(workload(metadata), Some(workload_of));
+        assert_eq!(workload(metadata), Some(expected_workload));
         assert_eq!(labels(metadata)["version"], "v1");
     }
 

@@ -145,9 +145,9 @@ impl NodeMetadata {
     pub fn from_struct(fields: &Struct) -> NodeMetadata {
         let field = |name| text(fields, name).unwrap_or_default().to_owned();
         let mut labels = BTreeMap::new();
-        if let Some(given) = inner(fields, "LABELS") {
-            for name in given.fields.keys() {
-                if let Some(value) = text(given, name) {
+        if let Some(label_fields) = inner(fields, "LABELS") {
+            for name in label_fields.fields.keys() {
+                if let Some(value) = text(label_fields, name) {
                     labels.insert(name.clone(), value.to_owned());
                 }
             }

@@ -100,7 +100,7 @@ pub fn resource(any: &Any) -> Result<Parsed, ParseError> {
 /// # Errors
 /// Fails if a field is invalid, or is unsupported and would change behaviour.
 pub fn cluster(message: &Cluster) -> Result<config::Cluster, ParseError> {
-    named(Kind::Cluster, &message.name, cluster::cluster(message))
+    with_resource_name(Kind::Cluster, &message.name, cluster::cluster(message))
 }
 
 /// Parses a cluster's endpoints (EDS).
@@ -109,7 +109,7 @@ pub fn cluster(message: &Cluster) -> Result<config::Cluster, ParseError> {
 /// Fails under the same conditions as [`cluster()`].
 pub fn endpoints(message: &ClusterLoadAssignment) -> Result<config::Endpoints, ParseError> {
     let name = &message.cluster_name;
-    named(Kind::Endpoint, name, endpoint::endpoints(message, false))
+    with_resource_name(Kind::Endpoint, name, endpoint::endpoints(message, false))
 }
 
 /// Parses a listener (LDS).
@@ -117,7 +117,7 @@ pub fn endpoints(message: &ClusterLoadAssignment) -> Result<config::Endpoints, P
 /// # Errors
 /// Fails under the same conditions as [`cluster()`].
 pub fn listener(message: &Listener) -> Result<config::Listener, ParseError> {
-    named(Kind::Listener, &message.name, listener::listener(message))
+    with_resource_name(Kind::Listener, &message.name, listener::listener(message))
 }
 
 /// Parses a route configuration (RDS).
@@ -125,7 +125,7 @@ pub fn listener(message: &Listener) -> Result<config::Listener, ParseError> {
 /// # Errors
 /// Fails under the same conditions as [`cluster()`].
 pub fn routes(message: &RouteConfiguration) -> Result<config::RouteConfiguration, ParseError> {
-    named(Kind::Route, &message.name, route::configuration(message))
+    with_resource_name(Kind::Route, &message.name, route::configuration(message))
 }
 
 /// Parses a secret (SDS).
@@ -133,14 +133,14 @@ pub fn routes(message: &RouteConfiguration) -> Result<config::RouteConfiguration
 /// # Errors
 /// Fails under the same conditions as [`cluster()`].
 pub fn secret(message: &tls_proto::Secret) -> Result<Secret, ParseError> {
-    named(Kind::Secret, &message.name, tls::secret(message))
+    with_resource_name(Kind::Secret, &message.name, tls::secret(message))
 }
 
 fn unpack_resource<T: Message + Name + Default>(kind: Kind, any: &Any) -> Result<T, ParseError> {
     unpack(any).map_err(|error| ParseError::malformed(kind, error))
 }
 
-fn named<T>(kind: Kind, name: &str, outcome: ParseResult<T>) -> Result<T, ParseError> {
+fn with_resource_name<T>(kind: Kind, name: &str, outcome: ParseResult<T>) -> Result<T, ParseError> {
     let outcome = if name.is_empty() {
         Err(error::invalid_field("name", "must not be empty"))
     } else {

@@ -20,8 +20,8 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of flows, and of ejected hosts, per report. A workload typically talks to a few dozen peers per
 /// second.
 pub const MAX_FLOWS: usize = 512;
-/// Maximum number of tapped requests, and of spans, per report. This is more than a user can read and cheap for a
-/// server to process.
+/// Maximum number of tapped requests, and of spans, per report. It is more than a user can read in one report interval,
+/// and still cheap for a server to process.
 pub const MAX_CALLS: usize = 100;
 /// Maximum length of a string in a report. The longest DNS name fits.
 pub const MAX_TEXT_BYTES: usize = 256;

@@ -46,9 +46,9 @@ fn address(host: &str, port: u32) -> Option<core::Address> {
 }
 
 fn caused_by(object: &str) -> Option<core::Metadata> {
-    let mut caused = None;
-    metadata::set_object(&mut caused, object);
-    caused
+    let mut object_metadata = None;
+    metadata::set_object(&mut object_metadata, object);
+    object_metadata
 }
 
 const OBJECT: &str = "/apis/networking.istio.io/v1/namespaces/shop/virtual-service/reviews";
@@ -147,7 +147,7 @@ fn parses_full_cluster() {
     );
     assert_eq!(read.thresholds.high.max_connections, 1024);
     assert_eq!(read.thresholds.max_connections_per_host, Some(5));
-    let outlier = read.outlier.expect("given");
+    let outlier = read.outlier.expect("the field should be set");
     assert_eq!(
         (outlier.consecutive_5xx, outlier.max_ejection_percent),
         (7, 100)
@@ -446,7 +446,10 @@ fn parses_route_policies() {
         forward.metadata_match,
         [("app".into(), "x".into()), ("version".into(), "v1".into())]
     );
-    let retry = forward.retry_policy.as_ref().expect("given");
+    let retry = forward
+        .retry_policy
+        .as_ref()
+        .expect("the field should be set");
     assert_eq!(
         retry.retry_on,
         RetryOn::parse_any("connect-failure,refused-stream,unavailable")
@@ -461,7 +464,11 @@ fn parses_route_policies() {
         (retry.base_interval, retry.max_interval),
         (Duration::from_millis(25), Duration::from_millis(250))
     );
-    let fault = route.filters.fault.as_ref().expect("given");
+    let fault = route
+        .filters
+        .fault
+        .as_ref()
+        .expect("the field should be set");
     assert_eq!(
         fault.delay,
         Some(FaultDelay::Fixed {

@@ -8,18 +8,18 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// Package selection of `make up`, as in `scripts/build.sh`.
-const PRODUCT: &[&str] = &["-p", "trireme", "-p", "trireme-proxy", "-e", "normal"];
+/// Cargo package selection of `make up`, as in `scripts/build.sh`.
+const PRODUCT_SELECTION: &[&str] = &["-p", "trireme", "-p", "trireme-proxy", "-e", "normal"];
 /// Package selection of `make test`.
-const EVERYTHING: &[&str] = &["--workspace", "-e", "normal,dev"];
+const TEST_SELECTION: &[&str] = &["--workspace", "-e", "normal,dev"];
 
 /// Reports each crate whose feature set in the product build does not occur in the test build.
 ///
 /// Build dependencies are skipped, because `cargo tree` shows them with features that Cargo does not build them with.
-pub fn differences(findings: &mut Vec<String>) -> Result<()> {
-    let everything = features(EVERYTHING)?;
-    for (package, sets) in features(PRODUCT)? {
-        let all = everything.get(&package).cloned().unwrap_or_default();
+pub fn check(findings: &mut Vec<String>) -> Result<()> {
+    let test_features = features(TEST_SELECTION)?;
+    for (package, sets) in features(PRODUCT_SELECTION)? {
+        let all = test_features.get(&package).cloned().unwrap_or_default();
         for product_set in sets.difference(&all) {
             let test_sets: Vec<&str> = all.iter().map(String::as_str).collect();
             findings.push(format!(

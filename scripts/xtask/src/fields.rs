@@ -7,21 +7,23 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 /// Schema of all served kinds: each type, followed by its indented fields with their numbers.
-const TYPES: &str = "lib/model/src/schema/types.txt";
+const SCHEMA_FILE: &str = "lib/model/src/schema/types.txt";
 /// List of exemptions: each reason, followed by the indented types and fields that it covers. `*` means every field.
-const UNREAD: &str = "scripts/xtask/unread.txt";
+const EXEMPTIONS_FILE: &str = "scripts/xtask/unread.txt";
 /// Directories of the code that acts on objects. The model is excluded because it mentions every field.
-const READERS: &[&str] = &["server", "node", "lib/client", "cli", "proxy"];
+const SOURCE_DIRECTORIES: &[&str] = &["server", "node", "lib/client", "cli", "proxy"];
 
 type Fields = BTreeMap<String, BTreeSet<String>>;
 
-pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
+pub fn check_unread_fields(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     let words = source_words(root)?;
     let is_read = |field: &str| words.contains(field) || words.contains(&snake_case(field));
-    let types = parse_fields(&root.join(TYPES), |line| {
+    let types = parse_fields(&root.join(SCHEMA_FILE), |line| {
         line.split(' ').nth(1).into_iter().collect()
     })?;
-    let exempt = parse_fields(&root.join(UNREAD), |line| line.split(' ').collect())?;
+    let exempt = parse_fields(&root.join(EXEMPTIONS_FILE), |line| {
+        line.split(' ').collect()
+    })?;
     for (name, fields) in &types {
         let exemptions = exempt.get(name);
         // `...` marks the inlined fields of another type.
@@ -29,7 +31,7 @@ pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
             let is_exempt = exemptions.is_some_and(|it| it.contains(field) || it.contains("*"));
             if !is_read(field) && !is_exempt {
                 findings.push(format!(
-                    "{name}.{field} is accepted, but no code reads it: implement it, reject it, or give the reason in {UNREAD}"
+                    "{name}.{field} is accepted, but no code reads it: implement it, reject it, or give the reason in {EXEMPTIONS_FILE}"
                 ));
             }
         }
@@ -41,7 +43,7 @@ pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
                 known.is_some_and(|known| field == "*" || known.contains(field) && !is_read(field));
             if !is_needed {
                 findings.push(format!(
-                    "{UNREAD}: the exemption for {name}.{field} is not needed"
+                    "{EXEMPTIONS_FILE}: the exemption for {name}.{field} is not needed"
                 ));
             }
         }
@@ -52,7 +54,7 @@ pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
 /// Parses the schema or the exemption list into types and their fields.
 fn parse_fields(path: &Path, fields: impl Fn(&str) -> Vec<&str>) -> Result<Fields> {
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-    let is_exemption_list = path.ends_with(UNREAD);
+    let is_exemption_list = path.ends_with(EXEMPTIONS_FILE);
     let (mut found, mut type_name) = (Fields::new(), String::new());
     for line in text.lines() {
         let Some(line) = line.strip_prefix(' ') else {
@@ -80,7 +82,7 @@ fn short(name: &str) -> String {
 /// Returns all identifiers and words in non-test code.
 fn source_words(root: &Path) -> Result<BTreeSet<String>> {
     let mut words = BTreeSet::new();
-    for directory in READERS {
+    for directory in SOURCE_DIRECTORIES {
         for file in crate::sources(&root.join(directory))? {
             let is_test = file.components().any(|part| part.as_os_str() == "tests");
             if is_test || file.file_name().is_some_and(|name| name == "tests.rs") {
@@ -91,7 +93,8 @@ fn source_words(root: &Path) -> Result<BTreeSet<String>> {
                 .split("#[cfg(test)]\nmod tests {")
                 .next()
                 .unwrap_or_default();
-            let found = code.split(|one: char| !one.is_alphanumeric() && one != '_');
+            let found =
+                code.split(|character: char| !character.is_alphanumeric() && character != '_');
             words.extend(found.map(str::to_owned));
         }
     }
@@ -102,12 +105,12 @@ fn source_words(root: &Path) -> Result<BTreeSet<String>> {
 fn snake_case(field: &str) -> String {
     let mut name = String::new();
     let mut was_upper = true;
-    for one in field.chars() {
-        if one.is_uppercase() && !was_upper {
+    for character in field.chars() {
+        if character.is_uppercase() && !was_upper {
             name.push('_');
         }
-        was_upper = one.is_uppercase();
-        name.extend(one.to_lowercase());
+        was_upper = character.is_uppercase();
+        name.extend(character.to_lowercase());
     }
     name
 }

@@ -56,7 +56,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 
 const CFG_TEST: [&str; 7] = ["#", "[", "cfg", "(", "test", ")", "]"];
 
-/// File contents by their path below `src`.
+/// File contents by their path relative to `src`.
 type Sources = BTreeMap<String, String>;
 
 pub fn check(root: &Path, findings: &mut Vec<String>) -> Result<()> {
@@ -102,7 +102,8 @@ fn violations(sources: &Sources, layers: &[&str]) -> Vec<String> {
     let mut pending = vec![("lib.rs", root.clone())];
     while let Some((file, scanned)) = pending.pop() {
         for reference in &scanned.references {
-            let (Some(own), Some(first)) = (reference.module.first(), reference.target.first())
+            let (Some(layer_name), Some(first)) =
+                (reference.module.first(), reference.target.first())
             else {
                 continue;
             };
@@ -114,11 +115,11 @@ fn violations(sources: &Sources, layers: &[&str]) -> Vec<String> {
             let line = reference.line;
             if !declared(target) {
                 findings.push(format!(
-                    "{file}:{line}: layer {own} refers to {target} in the crate root; move it into a layer"
+                    "{file}:{line}: layer {layer_name} refers to {target} in the crate root; move it into a layer"
                 ));
-            } else if rank(own).is_some() && rank(target) > rank(own) {
+            } else if rank(layer_name).is_some() && rank(target) > rank(layer_name) {
                 findings.push(format!(
-                    "{file}:{line}: layer {own} refers to the higher layer {target}"
+                    "{file}:{line}: layer {layer_name} refers to the higher layer {target}"
                 ));
             }
         }
@@ -154,15 +155,15 @@ struct Reference<'a> {
 }
 
 #[derive(Clone, Default)]
-struct Scanned<'a> {
+struct ScanResult<'a> {
     modules: Vec<Module<'a>>,
     references: Vec<Reference<'a>>,
 }
 
 /// Collects the module declarations and crate-internal paths of the file that defines `module`.
-fn scan<'a>(text: &'a str, module: &[&'a str]) -> Scanned<'a> {
+fn scan<'a>(text: &'a str, module: &[&'a str]) -> ScanResult<'a> {
     let (lines, tokens): (Vec<usize>, Vec<&str>) = tokenize(text).into_iter().unzip();
-    let mut scanned = Scanned::default();
+    let mut scanned = ScanResult::default();
     let mut module = module.to_vec();
     // For each open brace, whether it opened an inline module.
     let mut braces = Vec::new();
@@ -209,7 +210,8 @@ fn scan<'a>(text: &'a str, module: &[&'a str]) -> Scanned<'a> {
     scanned
 }
 
-/// Makes `path` relative to the crate root. A path into another crate ends up below `module`, where it is allowed.
+/// Makes `path` relative to the crate root. A path into another crate resolves to a child of `module`, so it never
+/// counts as a violation.
 fn resolve<'a>(module: &[&'a str], path: &[&'a str]) -> Vec<&'a str> {
     let mut resolved = module.to_vec();
     for segment in path {

@@ -22,8 +22,8 @@ pub fn check(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     for (package, licence) in &packages {
         let name = package.split(' ').next().unwrap_or_default();
         let mut allowed = rules.allowed.clone();
-        let own = rules.exceptions.iter().filter(|(of, _)| of == name);
-        allowed.extend(own.map(|(_, licence)| licence.clone()));
+        let crate_exceptions = rules.exceptions.iter().filter(|(of, _)| of == name);
+        allowed.extend(crate_exceptions.map(|(_, licence)| licence.clone()));
         if !is_allowed(licence, &allowed) {
             findings.push(format!(
                 "{package} is under {licence:?}, which deny.toml does not allow"
@@ -101,15 +101,15 @@ fn is_allowed(expression: &str, allowed: &[String]) -> bool {
 
 fn split<'a>(expression: &'a str, operator: &str) -> Vec<&'a str> {
     let mut parts = Vec::new();
-    let mut begin = 0;
+    let mut start = 0;
     for (at, _) in expression.match_indices(operator) {
         let before = &expression[..at];
         if before.matches('(').count() == before.matches(')').count() {
-            parts.push(&expression[begin..at]);
-            begin = at + operator.len();
+            parts.push(&expression[start..at]);
+            start = at + operator.len();
         }
     }
-    parts.push(&expression[begin..]);
+    parts.push(&expression[start..]);
     parts
 }
 
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn evaluates_spdx_expressions() {
         let allowed = ["MIT".to_owned(), "ISC".to_owned()];
-        for (expression, is) in [
+        for (expression, expected) in [
             ("MIT", true),
             ("GPL-3.0", false),
             ("GPL-3.0 OR MIT", true),
@@ -168,7 +168,7 @@ mod tests {
             ("MIT WITH some-exception", false),
             ("", false),
         ] {
-            assert_eq!(is_allowed(expression, &allowed), is, "{expression}");
+            assert_eq!(is_allowed(expression, &allowed), expected, "{expression}");
         }
     }
 

@@ -162,8 +162,8 @@ fn tidy(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     for manifest in manifests(root)? {
         manifests::check(root, &manifest, findings)?;
     }
-    features::differences(findings)?;
-    fields::unread(root, findings)?;
+    features::check(findings)?;
+    fields::check_unread_fields(root, findings)?;
     if findings.is_empty() {
         println!(
             "tidy: all checks passed (purity, dependency direction, file sizes, duplicate builds, unread fields)"
@@ -230,7 +230,7 @@ fn check_dependency_ranks(root: &Path, findings: &mut Vec<String>) -> Result<()>
         if package == "xtask" || text.contains("\n[workspace]\n") {
             continue;
         }
-        let Some(own) = rank(package) else {
+        let Some(package_rank) = rank(package) else {
             findings.push(format!(
                 "{}: {package} has no dependency rank (add it to RANK in xtask)",
                 relative(root, &manifest)
@@ -239,11 +239,11 @@ fn check_dependency_ranks(root: &Path, findings: &mut Vec<String>) -> Result<()>
         };
         let dependencies = text.split("[dev-dependencies]").next().unwrap_or("");
         for (other, other_rank) in RANK {
-            let named = dependencies.lines().any(|line| {
+            let is_dependency = dependencies.lines().any(|line| {
                 line.strip_prefix(other)
                     .is_some_and(|rest| rest.starts_with([' ', '.', '=']))
             });
-            if named && *other_rank >= own {
+            if is_dependency && *other_rank >= package_rank {
                 findings.push(format!(
                     "{}: {package} depends on {other}, which does not have a lower rank",
                     relative(root, &manifest)

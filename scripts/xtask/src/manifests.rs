@@ -14,8 +14,8 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
         .parent()
         .context("a manifest has no parent directory")?;
     let text = std::fs::read_to_string(manifest)?;
-    let own = read(&directory.join("src"))?;
-    if own.is_empty() {
+    let crate_sources = read(&directory.join("src"))?;
+    if crate_sources.is_empty() {
         return Ok(());
     }
     let tests = ["tests", "examples", "benches"].map(|name| read(&directory.join(name)));
@@ -25,8 +25,8 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
     for section in text.split("\n[").filter(|_| !generates) {
         let (name, lines) = section.split_once("]\n").unwrap_or_default();
         let (searched, location) = match name {
-            "dependencies" => (&[&own][..], "src"),
-            "dev-dependencies" => (&[&own, &tests][..], "tests"),
+            "dependencies" => (&[&crate_sources][..], "src"),
+            "dev-dependencies" => (&[&crate_sources, &tests][..], "tests"),
             _ => continue,
         };
         for line in lines.lines() {
@@ -42,7 +42,9 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
             }
         }
     }
-    let has_tests = own.contains("#[test]") || own.contains("::test]") || own.contains("::test(");
+    let has_tests = crate_sources.contains("#[test]")
+        || crate_sources.contains("::test]")
+        || crate_sources.contains("::test(");
     if !has_tests && !text.contains("\ntest = false\n") {
         findings.push(format!(
             "{}: src has no tests but is compiled again for them; set `test = false` under [lib] or [[bin]]",

@@ -243,10 +243,10 @@ pub(crate) async fn proxy_request(
     remote: &Remote,
     request: Request<Bytes>,
 ) -> Result<Response<Body>, Status> {
-    let unavailable = |why: &str| {
+    let unavailable = |cause: &str| {
         let (name, host) = (&remote.name, remote.host());
         Status::unavailable(format!(
-            "service unavailable: {host}, the backend of APIService {name}: {why}"
+            "service unavailable: {host}, the backend of APIService {name}: {cause}"
         ))
     };
     if !remote.is_available {
@@ -258,7 +258,7 @@ pub(crate) async fn proxy_request(
     let upstream = upstream_request(remote, identity, request)?;
     let mut sender = connect(aggregator, remote)
         .await
-        .map_err(|why| unavailable(&why))?;
+        .map_err(|cause| unavailable(&cause))?;
     let reply = sender.send_request(upstream).await;
     let reply = reply.map_err(|error| unavailable(&error.to_string()))?;
     if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -288,8 +288,8 @@ fn upstream_request(
     let upgrades = parts.headers.contains_key(header::UPGRADE);
     let headers = upstream.headers_mut();
     for (name, value) in &parts.headers {
-        let kept = !HOP_BY_HOP.contains(name) || (upgrades && *name == header::CONNECTION);
-        if kept
+        let is_forwarded = !HOP_BY_HOP.contains(name) || (upgrades && *name == header::CONNECTION);
+        if is_forwarded
             && !node_client::is_credential_header(name)
             && !name.as_str().starts_with(IDENTITY_HEADER_PREFIX)
         {

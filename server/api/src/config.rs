@@ -17,8 +17,8 @@ pub struct Limits {
     /// Maximum number of concurrent connections. Each uses a task and about 50 KB of TLS buffers, so 4,096 need about
     /// 200 MB.
     pub max_connections: usize,
-    /// Maximum size of a request's headers over HTTP/1.1 and HTTP/2. Go's default is 1 MiB, but our clients send no
-    /// more than a bearer token of a few KB.
+    /// Maximum size of a request's headers over HTTP/1.1 and HTTP/2. Go's default is 1 MiB, but the largest header that
+    /// API clients send is a bearer token of a few KB.
     pub max_header_bytes: usize,
     /// Maximum size of a request body and of a stored object. Matches etcd's request limit, which existing manifests
     /// assume.

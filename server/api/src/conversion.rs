@@ -46,8 +46,8 @@ pub(crate) async fn values(
     let mut objects = Vec::with_capacity(stored.len());
     for one in stored {
         let mut object = one.value()?;
-        if let Some(own) = kind.in_version(meta::api_version(&object)) {
-            own.apply_schema(&mut object);
+        if let Some(object_version) = kind.in_version(meta::api_version(&object)) {
+            object_version.apply_schema(&mut object);
         }
         objects.push(object);
     }
@@ -98,15 +98,15 @@ pub(crate) async fn convert(
     kind: &Kind,
     objects: &mut [Value],
 ) -> Result<(), Status> {
-    let wanted = kind.api_version();
+    let desired_version = kind.api_version();
     let mut others: Vec<&mut Value> = objects
         .iter_mut()
-        .filter(|object| meta::api_version(object) != wanted)
+        .filter(|object| meta::api_version(object) != desired_version)
         .collect();
     if let Some(webhook) = kind.conversion_webhook() {
         for batch in others.chunks_mut(MAX_BATCH_SIZE) {
             let from = meta::api_version(batch[0]).to_owned();
-            call_webhook(egress, webhook, &wanted, batch)
+            call_webhook(egress, webhook, &desired_version, batch)
                 .await
                 .map_err(|error| {
                     let message = format!(
@@ -127,7 +127,7 @@ pub(crate) async fn convert(
 async fn call_webhook(
     egress: &Egress,
     webhook: &Value,
-    wanted: &str,
+    desired_version: &str,
     objects: &mut [&mut Value],
 ) -> Result<(), String> {
     let versions = webhook["conversionReviewVersions"].as_array();
@@ -144,7 +144,7 @@ async fn call_webhook(
     let body = json!({
         "apiVersion": format!("apiextensions.k8s.io/{version}"),
         "kind": REVIEW,
-        "request": {"uid": uid, "desiredAPIVersion": wanted, "objects": objects},
+        "request": {"uid": uid, "desiredAPIVersion": desired_version, "objects": objects},
     });
     let mut review = webhook::call(egress, &webhook["clientConfig"], &body)
         .await
@@ -156,7 +156,7 @@ async fn call_webhook(
         return Err(format!("returned {count} objects, expected {expected}"));
     }
     for (index, (object, new)) in objects.iter_mut().zip(converted).enumerate() {
-        let new = validate_converted(object, new, wanted).map_err(|error| {
+        let new = validate_converted(object, new, desired_version).map_err(|error| {
             format!("returned invalid converted object at index {index}: {error}")
         })?;
         **object = new;
@@ -166,19 +166,19 @@ async fn call_webhook(
 
 /// Validates a ConversionReview response against the request and returns the converted objects.
 fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
-    let (own, kind) = (meta::api_version(review), meta::kind(review));
+    let (object_version, kind) = (meta::api_version(review), meta::kind(review));
     // v1beta1 webhooks may omit `apiVersion`, `kind` and `uid`.
     let strict = version == "v1";
-    if strict && (own != "apiextensions.k8s.io/v1" || kind != REVIEW) {
+    if strict && (object_version != "apiextensions.k8s.io/v1" || kind != REVIEW) {
         return Err(format!(
-            "expected webhook response of apiextensions.k8s.io/v1, Kind={REVIEW}, got {own}, Kind={kind}"
+            "expected webhook response of apiextensions.k8s.io/v1, Kind={REVIEW}, got {object_version}, Kind={kind}"
         ));
     }
     let response = review.get_mut("response").filter(|it| it.is_object());
     let response = response.ok_or("no response provided")?;
-    let given = response["uid"].as_str().unwrap_or("");
-    if strict && given != uid {
-        return Err(format!("expected response.uid={uid:?}, got {given:?}"));
+    let actual_uid = response["uid"].as_str().unwrap_or("");
+    if strict && actual_uid != uid {
+        return Err(format!("expected response.uid={uid:?}, got {actual_uid:?}"));
     }
     let text = |field: &str| response["result"][field].as_str().unwrap_or("");
     match (text("status"), text("message")) {
@@ -197,21 +197,23 @@ fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Va
 }
 
 /// Checks that a converted object keeps its identity, and restores all metadata except labels and annotations.
-fn validate_converted(old: &Value, mut new: Value, wanted: &str) -> Result<Value, String> {
+fn validate_converted(old: &Value, mut new: Value, desired_version: &str) -> Result<Value, String> {
     let version = meta::api_version(&new);
-    if version != wanted {
+    if version != desired_version {
         return Err(format!(
-            "invalid groupVersion (expected {wanted}, received {version})"
+            "invalid groupVersion (expected {desired_version}, received {version})"
         ));
     }
-    for (what, was, is) in [
+    for (field_name, before, after) in [
         ("kind", meta::kind(old), meta::kind(&new)),
         ("name", meta::name(old), meta::name(&new)),
         ("namespace", meta::namespace(old), meta::namespace(&new)),
         ("UID", meta::uid(old), meta::uid(&new)),
     ] {
-        if was != is {
-            return Err(format!("must have the same {what}: {was} != {is}"));
+        if before != after {
+            return Err(format!(
+                "must have the same {field_name}: {before} != {after}"
+            ));
         }
     }
     let mut metadata = old["metadata"].clone();

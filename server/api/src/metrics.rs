@@ -97,11 +97,11 @@ impl Metrics {
         rows.latency.entry(verb).or_default().add(elapsed);
     }
 
-    pub fn record_webhook(&self, name: &str, answered: bool, elapsed: Duration) {
+    pub fn record_webhook(&self, name: &str, succeeded: bool, elapsed: Duration) {
         let Ok(mut rows) = self.rows.lock() else {
             return;
         };
-        let key = (name.to_owned(), answered);
+        let key = (name.to_owned(), succeeded);
         if rows.webhooks.len() < MAX_SERIES || rows.webhooks.contains_key(&key) {
             rows.webhooks.entry(key).or_default().add(elapsed);
         }
@@ -220,10 +220,10 @@ impl Metrics {
             MetricType::Histogram,
             "Duration of admission webhook calls, including those that failed or timed out.",
         );
-        for ((webhook, answered), histogram) in &rows.webhooks {
+        for ((webhook, succeeded), histogram) in &rows.webhooks {
             let labels = Labels::new()
                 .with("name", webhook)
-                .with("answered", &answered.to_string());
+                .with("answered", &succeeded.to_string());
             histogram.write(&mut family, &labels);
         }
     }

@@ -71,8 +71,8 @@ pub use horizontalpodautoscaler::metric_queries;
 pub struct Configuration {
     /// The cluster's CA certificate in PEM format, published as `kube-root-ca.crt` in every namespace.
     pub ca_pem: String,
-    /// The CIDR from which node pod CIDRs are allocated, such as `10.42.0.0/16`. An IPv6 CIDR may be followed by a
-    /// comma and an IPv4 CIDR.
+    /// The CIDR from which node pod CIDRs are allocated, such as `10.42.0.0/16`. In an IPv6-primary dual-stack cluster,
+    /// this is the IPv6 CIDR, a comma and the IPv4 CIDR.
     pub cluster_cidr: String,
     /// Prefix length of each node's pod CIDR.
     pub node_cidr_prefix: u8,
@@ -185,10 +185,10 @@ fn is_namespace_terminating(view: &View, name: &str) -> bool {
         .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
 }
 
-/// Returns the key of the namespace to reconcile if the changed object is that namespace, or is its object of kind
-/// `wanted` named `name`.
+/// Returns the key of the namespace to reconcile if the changed object is either a Namespace, or an object of kind
+/// `managed_kind` named `name`.
 fn enqueue_namespace(
-    wanted: &Kind,
+    managed_kind: &Kind,
     name: &str,
     kind: &Kind,
     before: Option<&Object>,
@@ -199,7 +199,7 @@ fn enqueue_namespace(
     };
     if kind == kinds::NAMESPACE {
         vec![key]
-    } else if kind == wanted && key.name == name {
+    } else if kind == managed_kind && key.name == name {
         vec![ObjectKey::cluster(key.namespace)]
     } else {
         Vec::new()

@@ -164,8 +164,10 @@ pub(crate) fn toleration_expiry(
     if taint.effect == "None" {
         return None;
     }
-    let covers = |given: &Option<String>, own: &str| {
-        given.as_deref().is_none_or(|it| it.is_empty() || it == own)
+    let covers = |tolerated: &Option<String>, actual: &str| {
+        tolerated
+            .as_deref()
+            .is_none_or(|it| it.is_empty() || it == actual)
     };
     let value = taint.value.as_deref().unwrap_or_default();
     let matching = tolerations.iter().filter(|it| {

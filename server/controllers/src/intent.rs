@@ -38,7 +38,7 @@ impl Plan {
     }
 }
 
-/// One write that a controller wants to perform.
+/// One write that a controller plans to perform.
 #[derive(Clone, Debug)]
 pub struct Intent {
     /// The controller's name, used as the event's reporting component and as the field manager.

@@ -20,13 +20,13 @@ pub(crate) fn selects(selector: &LabelSelector, metadata: &ObjectMeta) -> bool {
         .all(|(name, value)| label(metadata, name) == Some(value));
     by_labels
         && selector.match_expressions.iter().flatten().all(|term| {
-            let own = label(metadata, &term.key);
-            let listed = |own: &str| term.values.iter().flatten().any(|value| value == own);
+            let actual = label(metadata, &term.key);
+            let listed = |actual: &str| term.values.iter().flatten().any(|value| value == actual);
             match term.operator.as_str() {
-                "In" => own.is_some_and(listed),
-                "NotIn" => !own.is_some_and(listed),
-                "Exists" => own.is_some(),
-                "DoesNotExist" => own.is_none(),
+                "In" => actual.is_some_and(listed),
+                "NotIn" => !actual.is_some_and(listed),
+                "Exists" => actual.is_some(),
+                "DoesNotExist" => actual.is_none(),
                 _ => false,
             }
         })

@@ -35,5 +35,6 @@ pub use intent::{
 };
 pub use key::ObjectKey;
 pub use view::{
-    Change, MetricQuery, MetricResponse, Object, Outline, PodUsage, Transition, View, ViewError,
+    Change, MetricQuery, MetricResponse, Object, PartialObject, PodUsage, Transition, View,
+    ViewError,
 };

@@ -119,7 +119,7 @@ pub fn is_scheduler_config(kind: &Kind, key: &ObjectKey) -> bool {
 }
 
 /// Returns the pod's `spec.schedulerName`, which is empty for the default scheduler.
-fn named_scheduler(pod: &Pod) -> &str {
+fn scheduler_name_of(pod: &Pod) -> &str {
     let spec = pod.spec.as_ref();
     let name = spec.and_then(|spec| spec.scheduler_name.as_deref());
     name.unwrap_or_default()
@@ -146,8 +146,9 @@ fn queue<'a>(view: &'a View, plan: &mut Plan) -> Vec<QueueItem<'a>> {
     let mut queue: Vec<&Arc<Pod>> = Vec::new();
     let schedulers = view.schedulers();
     for key in &view.index.pending_pods {
-        let is_ours = |pod: &&Arc<Pod>| schedulers.named(named_scheduler(pod)).is_some();
-        let Some(pod) = view.pod(key).filter(is_ours) else {
+        let has_known_scheduler =
+            |pod: &&Arc<Pod>| schedulers.get(scheduler_name_of(pod)).is_some();
+        let Some(pod) = view.pod(key).filter(has_known_scheduler) else {
             continue;
         };
         if is_gated(pod) {
@@ -208,13 +209,13 @@ fn apply_decision(view: &View, pod: &Arc<Pod>, decision: Decision<'_>, plan: &mu
             node,
             pre_bind: None,
         } => plan.push(bind(pod, node)),
-        // The pod's resources stay reserved in this plan, and again in the next because it keeps its position in the
-        // queue.
+        // The pod cannot be bound until these writes take effect. Its resources stay reserved in this plan, and are
+        // reserved again in the next plan because the pod keeps its position in the queue.
         Decision::Scheduled {
-            pre_bind: Some(wanted),
+            pre_bind: Some(claim_writes),
             ..
         } => {
-            plan.intents.extend(wanted);
+            plan.intents.extend(claim_writes);
             if let Some(deadline) = dra::deadline(view, pod) {
                 plan.requeue(deadline.duration_since(view.now()));
             }

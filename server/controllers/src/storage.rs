@@ -102,20 +102,20 @@ pub(crate) fn sufficient_capacities(
 
 /// Returns the PVC's storage class name. An empty name requests a PV without a class.
 pub(crate) fn class_name(claim: &PersistentVolumeClaim) -> Option<&str> {
-    let named = claim
+    let from_spec = claim
         .spec
         .as_ref()
         .and_then(|spec| spec.storage_class_name.as_deref());
-    annotation(&claim.metadata, CLASS_ANNOTATION).or(named)
+    annotation(&claim.metadata, CLASS_ANNOTATION).or(from_spec)
 }
 
 fn class_of_volume(volume: &PersistentVolume) -> &str {
-    let named = volume
+    let from_spec = volume
         .spec
         .as_ref()
         .and_then(|spec| spec.storage_class_name.as_deref());
     annotation(&volume.metadata, CLASS_ANNOTATION)
-        .or(named)
+        .or(from_spec)
         .unwrap_or_default()
 }
 
@@ -162,7 +162,7 @@ pub(crate) fn selected_node(claim: &PersistentVolumeClaim) -> Option<&str> {
 pub(crate) fn has_mode(claim: &PersistentVolumeClaim, mode: &str) -> bool {
     let spec = claim.spec.as_ref();
     let modes = spec.and_then(|spec| spec.access_modes.as_ref());
-    modes.is_some_and(|modes| modes.iter().any(|own| own == mode))
+    modes.is_some_and(|modes| modes.iter().any(|value| value == mode))
 }
 
 type Amounts = BTreeMap<String, Amount>;
@@ -196,18 +196,18 @@ pub(crate) fn is_accessible_from(volume: &PersistentVolume, node: &Node) -> bool
 /// Checks that the PV has the size, volume mode and access modes that the PVC needs. The errors are worded as in
 /// Kubernetes.
 fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), &'static str> {
-    let (Some(has), Some(wants)) = (volume.spec.as_ref(), claim.spec.as_ref()) else {
+    let (Some(volume_spec), Some(claim_spec)) = (volume.spec.as_ref(), claim.spec.as_ref()) else {
         return Err("the volume or the claim has no spec");
     };
     if size(capacity(volume)) < size(requested(claim)) {
         return Err("requested PV is too small");
     }
     let mode = |mode: &Option<String>| mode.clone().unwrap_or_else(|| "Filesystem".to_owned());
-    if mode(&has.volume_mode) != mode(&wants.volume_mode) {
+    if mode(&volume_spec.volume_mode) != mode(&claim_spec.volume_mode) {
         return Err("incompatible volumeMode");
     }
-    let offered = has.access_modes.as_deref().unwrap_or_default();
-    let mut modes = wants.access_modes.iter().flatten();
+    let offered = volume_spec.access_modes.as_deref().unwrap_or_default();
+    let mut modes = claim_spec.access_modes.iter().flatten();
     if !modes.all(|mode| offered.contains(mode)) {
         return Err("incompatible accessMode");
     }
@@ -293,8 +293,8 @@ pub(crate) fn local_path_error(
     None
 }
 
-/// Returns true if a volume for the PVC can be provisioned on the node. An external provisioner is assumed to be able
-/// to.
+/// Returns true if a volume for the PVC can be provisioned on the node. An external provisioner is assumed to support
+/// every node in the class's allowed topologies.
 pub(crate) fn can_provision(
     class: &StorageClass,
     claim: &PersistentVolumeClaim,
@@ -306,7 +306,7 @@ pub(crate) fn can_provision(
     let allowed = topologies.is_empty()
         || topologies.iter().any(|term| {
             let mut expressions = term.match_label_expressions.iter().flatten();
-            expressions.all(|it| has(&it.key).is_some_and(|own| it.values.contains(own)))
+            expressions.all(|it| has(&it.key).is_some_and(|value| it.values.contains(value)))
         });
     allowed
         && match class.provisioner.as_str() {
@@ -319,15 +319,15 @@ pub(crate) fn can_provision(
         }
 }
 
-/// Returns the first candidate that the node can access and that is not in `taken`.
+/// Returns the first candidate that the node can access and that is not in `assigned`.
 pub(crate) fn first_accessible<'a>(
     candidates: &'a [Arc<PersistentVolume>],
     node: &Node,
-    taken: &BTreeSet<String>,
+    assigned: &BTreeSet<String>,
 ) -> Option<&'a Arc<PersistentVolume>> {
     candidates.iter().find(|volume| {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
-        !taken.contains(name) && is_accessible_from(volume, node)
+        !assigned.contains(name) && is_accessible_from(volume, node)
     })
 }
 

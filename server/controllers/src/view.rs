@@ -37,7 +37,7 @@ pub(crate) use node_heartbeat::NODE_LEASE_NAMESPACE;
 pub use node_heartbeat::Observation;
 pub(crate) use object::Objects;
 pub use object::{
-    EventSummary, Object, Outline, ROOT_CA_CONFIG_MAP, SchedulerConfig, SecretSummary,
+    EventSummary, Object, PartialObject, ROOT_CA_CONFIG_MAP, SchedulerConfig, SecretSummary,
 };
 use pod_metrics::PodMetrics;
 pub(crate) use pod_metrics::ScalingHistory;

@@ -8,7 +8,8 @@ use tokio_util::sync::CancellationToken;
 use trireme_api::Api;
 use trireme_raft::{Replica, ReplicaStatus};
 
-/// Interval between updates. It is also the time that a new leader allows for its followers' first response.
+/// Interval between endpoint updates. A new leader also waits this long for its followers' first response before it
+/// publishes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the API addresses of the voters that respond to the leader and are not waiting for a snapshot.

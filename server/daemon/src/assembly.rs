@@ -40,7 +40,7 @@ pub struct Assembly {
 /// Builds the API server and starts the mesh informer and compaction.
 ///
 /// # Errors
-/// If the API configuration is invalid.
+/// Returns an error if the API configuration is invalid.
 pub fn assemble(
     inputs: AssemblyInputs,
     shutdown: CancellationToken,

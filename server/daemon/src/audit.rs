@@ -1,7 +1,7 @@
 //! Audit log backend: writes the log file and reloads the audit policy.
 //!
-//! A dedicated thread writes the lines, so requests never wait for it. Lines that a slow or full disk cannot take in
-//! time are dropped, which is logged once and counted in `/metrics`.
+//! A dedicated thread writes the lines, so requests never wait for the disk. If the disk is too slow or full, lines are
+//! dropped; this is logged once and counted in `/metrics`.
 
 mod rotation;
 
@@ -117,7 +117,7 @@ impl AuditBackend {
     /// Loads the policy, opens the log file and starts the writer thread.
     ///
     /// # Errors
-    /// If the policy is invalid (the error names the field) or the file cannot be opened.
+    /// Returns an error if the policy is invalid or the file cannot be opened.
     pub fn start(options: &AuditOptions, shutdown: CancellationToken) -> Result<AuditBackend> {
         let mut text = String::new();
         let policy = match &options.policy {

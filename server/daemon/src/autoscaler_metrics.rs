@@ -17,13 +17,13 @@ use trireme_model::{kinds, meta};
 
 /// Poll interval, the same as the sync period of Kubernetes' autoscaler.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// Maximum number of concurrent namespace lists, which share their requests to nodes, and of concurrent adapter
-/// queries.
+/// Maximum number of namespaces whose pod metrics are listed concurrently, and of concurrent adapter queries.
+/// Concurrent lists share their requests to the nodes.
 const CONCURRENT_LISTS: usize = 8;
 
 pub struct Usage {
     pub pods: BTreeMap<ObjectKey, PodUsage>,
-    pub answers: BTreeMap<MetricQuery, MetricResponse>,
+    pub query_adapters: BTreeMap<MetricQuery, MetricResponse>,
 }
 
 /// The poll that is in progress, if any, and the time of the next one.
@@ -56,9 +56,12 @@ impl MetricsPoller {
         if !namespaces.is_empty() {
             let (client, api, queries) = (client.clone(), api.clone(), metric_queries(view));
             self.running.spawn(async move {
-                let (pods, answers) =
-                    tokio::join!(measure(client, namespaces), answers(api, queries));
-                Usage { pods, answers }
+                let (pods, adapter_metrics) =
+                    tokio::join!(measure(client, namespaces), query_adapters(api, queries));
+                Usage {
+                    pods,
+                    query_adapters: adapter_metrics,
+                }
             });
         }
     }
@@ -73,8 +76,8 @@ impl MetricsPoller {
     }
 }
 
-/// Returns the metrics of all pods in these namespaces. If the API fails, they are omitted, which the autoscalers
-/// report.
+/// Returns the metrics of all pods in these namespaces. A namespace whose list fails is omitted, and its autoscalers
+/// then report missing metrics.
 async fn measure(client: Client, namespaces: BTreeSet<String>) -> BTreeMap<ObjectKey, PodUsage> {
     let lists = namespaces.into_iter().map(|namespace| {
         let client = client.clone();
@@ -98,7 +101,7 @@ async fn measure(client: Client, namespaces: BTreeSet<String>) -> BTreeMap<Objec
 }
 
 /// Queries the metrics adapters. Queries for which no adapter is registered are omitted.
-async fn answers(
+async fn query_adapters(
     api: Arc<Api>,
     queries: BTreeSet<MetricQuery>,
 ) -> BTreeMap<MetricQuery, MetricResponse> {

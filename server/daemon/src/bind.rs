@@ -12,8 +12,8 @@ const PODS_PER_CALL: usize = 128;
 /// Number of concurrent calls: while one waits for the disk, the others are processed. The limit leaves capacity for
 /// users' writes.
 const MAX_CONCURRENT_CALLS: usize = 4;
-/// Concurrency per batch when each binding is a separate call. All batches together then have the same concurrency as
-/// other plans.
+/// Concurrency per batch when the server does not support batch binding and each binding is a separate call. All
+/// batches together then have as many writes in flight as any other plan.
 const FALLBACK_CONCURRENCY: usize = 16;
 
 /// Executes intents that are all bindings.
@@ -61,7 +61,7 @@ async fn bind_batch(
         _ => None,
     });
     let manager = intents.first().map_or("", |intent| intent.controller);
-    let began = jiff::Timestamp::now();
+    let started_at = jiff::Timestamp::now();
     let client = client.with_field_manager(manager);
     let rejections = match client.bind_all(bindings.collect()).await {
         Ok(rejections) => rejections,
@@ -87,7 +87,7 @@ async fn bind_batch(
             None => Ok(None),
             Some(status) => Err(Error::Status(status)),
         };
-        report_result(recorder, intent, began, answer).err()
+        report_result(recorder, intent, started_at, answer).err()
     });
     answers.collect()
 }

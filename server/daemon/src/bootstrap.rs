@@ -32,21 +32,20 @@ pub fn bootstrap(directory: &Directory, identity: &Identity) -> Result<(), Boots
     Ok(())
 }
 
-/// Issues the serving and peer certificates of a server that holds the CA keys. Called again at startup if they are
-/// past half of their lifetime.
+/// Issues the serving and peer certificates of a server that holds the CA keys. Also called to renew them.
 pub fn issue_server_certificates(
     directory: &Directory,
     identity: &Identity,
     cluster: &CertificateAuthority,
     peer: &CertificateAuthority,
 ) -> Result<(), BootstrapError> {
-    let own = own_addresses(identity);
+    let addresses = own_addresses(identity);
     directory.write_credential(
         "server",
         &cluster.issue(&Subject {
             common_name: format!("system:server:{}", identity.name),
             organization: Some("system:masters".to_owned()),
-            addresses: serving_addresses(identity, &own),
+            addresses: serving_addresses(identity, &addresses),
         })?,
     )?;
     directory.write_credential(
@@ -54,7 +53,7 @@ pub fn issue_server_certificates(
         &peer.issue(&Subject {
             common_name: identity.name.clone(),
             organization: None,
-            addresses: own,
+            addresses,
         })?,
     )?;
     Ok(())
@@ -62,15 +61,15 @@ pub fn issue_server_certificates(
 
 /// Returns the server's name and the hosts of its API and peer addresses.
 pub fn own_addresses(identity: &Identity) -> Vec<String> {
-    let mut own = vec![identity.name.clone()];
+    let mut addresses = vec![identity.name.clone()];
     for address in [&identity.api_address, &identity.peer_address] {
         let host = address
             .rsplit_once(':')
             .map_or(&**address, |(host, _)| host);
-        own.push(host.trim_matches(['[', ']']).to_owned());
+        addresses.push(host.trim_matches(['[', ']']).to_owned());
     }
-    own.dedup();
-    own
+    addresses.dedup();
+    addresses
 }
 
 pub fn write_ca(

@@ -63,17 +63,17 @@ impl Cluster for ClusterService {
             .read_barrier()
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        let terms = tokens::terms(&self.replica, &token)
+        let restrictions = tokens::find_restrictions(&self.replica, &token)
             .map_err(|error| Status::internal(error.to_string()))?;
-        if terms.is_none() && self.awaits_publication(&token) {
+        if restrictions.is_none() && self.awaits_publication(&token) {
             return Err(Status::unavailable(
                 "the cluster is still starting and has not published its join token yet; try again",
             ));
         }
         let for_server = request.role() == join_request::Role::Server;
-        terms
+        restrictions
             .ok_or(TokenRejection::Unknown)
-            .and_then(|terms| terms.allow(for_server, Timestamp::now()))
+            .and_then(|restrictions| restrictions.allow(for_server, Timestamp::now()))
             .map_err(|rejection| Status::unauthenticated(rejection.to_string()))?;
         check_name(&request.name)?;
         if let Some(address) = request.addresses.iter().find_map(|it| it.parse().ok()) {
@@ -130,11 +130,13 @@ impl Cluster for ClusterService {
                     secrets_key.map_err(|error| Status::internal(error.to_string()))?;
                 reply.secrets_key = secrets_key.unwrap_or_default();
                 // A wiped server must rejoin under a new ID, because it has lost the record of its votes. 48 random
-                // bits are readable and do not collide.
+                // bits are short enough to read, and collisions are unlikely.
                 reply.server_id = rand::random::<u64>() >> 16 | 1;
             }
             join_request::Role::Unspecified => {
-                return Err(Status::invalid_argument("role is neither SERVER nor NODE"));
+                return Err(Status::invalid_argument(
+                    "invalid join request: the role must be SERVER or NODE",
+                ));
             }
         }
         tracing::info!(
@@ -287,10 +289,10 @@ impl Cluster for ClusterService {
         Permission::ServerStatus.require(&request)?;
         let only_this = request.into_inner().only_this_server;
         let status = self.replica.status();
-        let own = self.own_status();
+        let local = self.own_status();
         let mut servers = vec![];
         if only_this {
-            servers.push(own);
+            servers.push(local);
         } else {
             let pending = status
                 .members
@@ -305,7 +307,8 @@ impl Cluster for ClusterService {
                     }
                 });
             servers.extend(futures_util::future::join_all(pending).await);
-            // An unreachable learner does not count towards the quorum.
+            // An unreachable server cannot report its role, so take it from the membership: a learner must not count
+            // towards the quorum.
             for server in &mut servers {
                 if server
                     .server
@@ -315,7 +318,7 @@ impl Cluster for ClusterService {
                     server.role = Role::Learner.as_str().to_owned();
                 }
             }
-            servers.push(own);
+            servers.push(local);
             servers.sort_by(|one, other| name(one).cmp(name(other)));
             let newest = servers.iter().map(|server| server.applied_index).max();
             for server in &mut servers {
@@ -336,9 +339,9 @@ impl Cluster for ClusterService {
 impl ClusterService {
     /// Returns true if `token` is the one in this server's data directory and the leader has not published it yet.
     fn awaits_publication(&self, token: &JoinToken) -> bool {
-        let own = self.directory.read("token").ok().flatten();
+        let local = self.directory.read("token").ok().flatten();
         let published = self.directory.read(TOKEN_PUBLISHED).ok().flatten();
-        published.is_none() && own.and_then(|own| own.parse().ok()).as_ref() == Some(token)
+        published.is_none() && local.and_then(|local| local.parse().ok()).as_ref() == Some(token)
     }
 
     /// Rejects a join if a Ready node with the same name has another address. Otherwise the joining machine takes over
@@ -402,9 +405,14 @@ impl ClusterService {
             level: status.cluster_version,
             greatest_level: status.max_cluster_version,
             program: self.version.clone(),
-            next_level: status.finalization.map_or(0, |rise| rise.version),
-            next_level_seconds: status.finalization.map_or(0, |rise| {
-                rise.at.saturating_duration_since(Instant::now()).as_secs()
+            next_level: status
+                .finalization
+                .map_or(0, |finalization| finalization.version),
+            next_level_seconds: status.finalization.map_or(0, |finalization| {
+                finalization
+                    .at
+                    .saturating_duration_since(Instant::now())
+                    .as_secs()
             }),
         }
     }
@@ -447,7 +455,7 @@ impl ClusterService {
 }
 
 /// Returns the DNS names and IP addresses for an API server's serving certificate.
-pub fn serving_addresses(identity: &ServerIdentity, own: &[String]) -> Vec<String> {
+pub fn serving_addresses(identity: &ServerIdentity, local: &[String]) -> Vec<String> {
     let mut names = vec![
         "localhost".to_owned(),
         "127.0.0.1".to_owned(),
@@ -457,7 +465,7 @@ pub fn serving_addresses(identity: &ServerIdentity, own: &[String]) -> Vec<Strin
         format!("kubernetes.default.svc.{}", identity.cluster_domain),
     ];
     names.extend(first_address(&identity.service_cidr));
-    names.extend(own.iter().cloned());
+    names.extend(local.iter().cloned());
     names.sort();
     names.dedup();
     names

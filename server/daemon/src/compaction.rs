@@ -9,7 +9,8 @@ use tokio_util::sync::CancellationToken;
 use trireme_raft::Replica;
 use trireme_state::Command;
 
-/// Number of revision samples per retention period, which makes the retention accurate to a tenth.
+/// Number of revision samples per retention period. Revisions are therefore kept for up to a tenth longer than the
+/// period.
 const SAMPLES: u32 = 10;
 
 /// Runs until cancelled. Every server takes samples, so that a new leader knows which revisions are old.

@@ -38,7 +38,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Maximum number of scheduler plans whose bindings are in flight while the next plan is computed. The view assumes
 /// that those pods are bound; with more plans, a rejected binding would be noticed late.
 const MAX_BINDING_PLANS: usize = 4;
-/// Delay of the scheduler after a failed write other than a binding.
+/// Delay before the scheduler runs again after a failed write other than a binding.
 const SCHEDULER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between loop iterations, so that time-based conditions are checked even if nothing happens.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -57,8 +57,8 @@ struct ControlLoop {
     bindings: VecDeque<Plan>,
     /// Number of binding plans that are waiting or executing.
     pending_binding_plans: usize,
-    /// The scheduler pauses for as long as its last plan took. With unschedulable pods, every change triggers a plan,
-    /// which would otherwise starve everything else of CPU.
+    /// Time until which the scheduler is paused. After each plan, it pauses for as long as planning took: with
+    /// unschedulable pods, every change triggers a plan, which would otherwise starve everything else of CPU.
     scheduler_paused_until: Instant,
     ready: BTreeSet<WorkItem>,
     delayed: BTreeSet<(Instant, WorkItem)>,
@@ -72,7 +72,7 @@ struct ControlLoop {
     failures: BTreeMap<WorkItem, u32>,
     /// The view's current revision.
     view_revision: Revision,
-    measurement: MetricsPoller,
+    metrics_poller: MetricsPoller,
 }
 
 /// Runs the control loop until cancelled. The caller starts it when this server becomes the leader.
@@ -123,7 +123,7 @@ impl ControlLoop {
             unobserved_writes: BTreeMap::new(),
             failures: BTreeMap::new(),
             view_revision: 0,
-            measurement: MetricsPoller::default(),
+            metrics_poller: MetricsPoller::default(),
         }
     }
 
@@ -150,11 +150,11 @@ impl ControlLoop {
                     informer.set_kinds(&kinds);
                     self.view.set_kinds(kinds);
                 }
-                Some(usage) = self.measurement.finished() => {
+                Some(usage) = self.metrics_poller.finished() => {
                     self.view.set_now(trireme_client::now());
                     self.view.set_pod_usage(usage.pods);
-                    self.view.set_metric_responses(usage.answers);
-                    self.queue_measured();
+                    self.view.set_metric_responses(usage.query_adapters);
+                    self.queue_metrics_consumers();
                 }
                 update = informer.next() => self.apply_update(update),
                 Some(finished) = running.join_next() => self.finish(finished),
@@ -164,11 +164,11 @@ impl ControlLoop {
             while let Some(finished) = running.try_join_next() {
                 self.finish(finished);
             }
-            let Some(reached) = informer.synced_revision() else {
+            let Some(synced_revision) = informer.synced_revision() else {
                 continue;
             };
-            self.advance(reached);
-            self.measurement
+            self.advance(synced_revision);
+            self.metrics_poller
                 .begin_if_due(&self.client, &api, &self.view);
             self.release_due();
             self.view.set_now(trireme_client::now());
@@ -186,7 +186,7 @@ impl ControlLoop {
             }
         }
         running.shutdown().await;
-        self.measurement.stop().await;
+        self.metrics_poller.stop().await;
     }
 
     /// Returns the time at which the loop must run even if no event arrives.
@@ -195,7 +195,7 @@ impl ControlLoop {
         let resume_at = self
             .is_scheduler_paused()
             .then_some(self.scheduler_paused_until);
-        let times = [resume_at, self.measurement.due()].into_iter().flatten();
+        let times = [resume_at, self.metrics_poller.due()].into_iter().flatten();
         times.fold(
             delayed.unwrap_or_else(|| Instant::now() + IDLE_INTERVAL),
             Instant::min,
@@ -237,7 +237,7 @@ impl ControlLoop {
         };
         let (before, after) = (transition.before.as_ref(), transition.after.as_ref());
         if kind == kinds::HORIZONTAL_POD_AUTOSCALER && before.is_none() {
-            self.measurement.poll_now();
+            self.metrics_poller.poll_now();
         }
         for index in 0..self.controllers.len() {
             for key in self.controllers[index].enqueue(&self.view, kind, before, after) {
@@ -252,7 +252,7 @@ impl ControlLoop {
     }
 
     /// Queues the items that depend on pod metrics, after new metrics have arrived.
-    fn queue_measured(&mut self) {
+    fn queue_metrics_consumers(&mut self) {
         for index in 0..self.controllers.len() {
             for key in self.controllers[index].enqueue_for_metrics(&self.view) {
                 self.queue((index, key));
@@ -260,13 +260,13 @@ impl ControlLoop {
         }
     }
 
-    fn advance(&mut self, reached: Revision) {
-        self.view_revision = reached;
-        let seen = self
+    fn advance(&mut self, synced_revision: Revision) {
+        self.view_revision = synced_revision;
+        let observed = self
             .unobserved_writes
-            .extract_if(.., |_, written| *written <= reached);
-        let seen: Vec<WorkItem> = seen.map(|(item, _)| item).collect();
-        for item in seen {
+            .extract_if(.., |_, written| *written <= synced_revision);
+        let observed: Vec<WorkItem> = observed.map(|(item, _)| item).collect();
+        for item in observed {
             self.queue(item);
         }
     }
@@ -320,9 +320,9 @@ impl ControlLoop {
     }
 
     fn schedule(&mut self, seed: u64) -> Plan {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut plan = scheduler::plan(&self.view, seed);
-        self.scheduler_paused_until = Instant::now() + began.elapsed();
+        self.scheduler_paused_until = Instant::now() + started_at.elapsed();
         let intents = std::mem::take(&mut plan.intents).into_iter();
         let (bindings, others): (Vec<Intent>, Vec<Intent>) = intents.partition(is_binding);
         plan.intents = others;
@@ -404,18 +404,20 @@ impl ControlLoop {
         let failed = outcome.conflict || outcome.rejection.is_some();
         if item.0 > self.scheduler {
             self.pending_binding_plans -= 1;
-            // The view backs off the pods whose binding failed; the other pods must not wait.
+            // Pods whose binding failed get their own backoff in the view. Requeue the scheduler immediately, so that
+            // other pods do not wait.
             if failed {
                 self.queue((self.scheduler, ObjectKey::default()));
             }
             return;
         }
-        // This also applies to a partially failed plan: the next plan must not allocate what this one has allocated.
+        // Wait for the view to include these writes even if the plan partially failed, so that the next plan does not
+        // allocate again what this one has allocated.
         if let Some(written) = outcome.written.filter(|it| *it > self.view_revision) {
             self.unobserved_writes.insert(item.clone(), written);
         }
         if failed && item.0 == self.scheduler {
-            // If the rejected object has changed, retry immediately.
+            // If the view changed while the failed plan was executing, retry immediately.
             if changed {
                 self.ready.insert(item);
             } else {

@@ -43,7 +43,7 @@ impl Credentials {
         directory: &Directory,
         identity: &Identity,
         lifetime: Duration,
-        moved: bool,
+        address_changed: bool,
     ) -> Result<Credentials> {
         let ca = |name: &str| -> Result<Arc<CertificateAuthority>> {
             let credential = required(directory, name)?;
@@ -54,7 +54,7 @@ impl Credentials {
         let (ca, peer_ca) = (ca("ca")?, ca("peer-ca")?);
         let now = SystemTime::now();
         let due = |name| is_due(directory, name, lifetime, now);
-        if moved || due("server")? || due("peer")? {
+        if address_changed || due("server")? || due("peer")? {
             tracing::info!("renewing this server's certificates");
             issue_server_certificates(directory, identity, &ca, &peer_ca)?;
         }

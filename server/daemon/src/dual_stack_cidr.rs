@@ -13,8 +13,8 @@ const DEFAULT_SERVICE_CIDR: &str = "10.43.0.0/16";
 
 #[derive(Debug)]
 pub(crate) struct ClusterCidrs {
-    /// The pod CIDR that is fixed when the cluster is created: that of the primary family, followed by the IPv4 one if
-    /// IPv6 is primary.
+    /// The pod CIDRs that are fixed when the cluster is created: the primary family's CIDR, followed by the IPv4 CIDR
+    /// if IPv6 is primary.
     pub pods: String,
     pub services: String,
     /// The IPv6 CIDRs, whether they are primary or secondary.
@@ -229,7 +229,7 @@ mod tests {
     #[test]
     fn primary_ip_family_cannot_change() {
         let four: Identity = serde_json::from_str(FIRST_RELEASE).unwrap();
-        let begun = |requested: &ClusterCidrs| {
+        let bootstrapped = |requested: &ClusterCidrs| {
             let mut identity = Identity {
                 cluster_cidr: requested.pods.clone(),
                 service_cidr: requested.services.clone(),
@@ -245,17 +245,20 @@ mod tests {
             read(DEFAULT_POD_CIDR, DEFAULT_SERVICE_CIDR).unwrap(),
             ClusterCidrs::read(None, None).unwrap(),
         );
-        assert_eq!(service_cidrs(&begun(&alone)), "fd43::/112");
-        assert_eq!(service_cidrs(&begun(&first)), "fd43::/112,10.43.0.0/16");
-        for (cluster, taken) in [
+        assert_eq!(service_cidrs(&bootstrapped(&alone)), "fd43::/112");
+        assert_eq!(
+            service_cidrs(&bootstrapped(&first)),
+            "fd43::/112,10.43.0.0/16"
+        );
+        for (cluster, accepted) in [
             (four.clone(), [true, false, false, true, true]),
-            (begun(&second), [true, false, false, true, true]),
-            (begun(&alone), [true, true, false, false, false]),
-            (begun(&first), [true, false, true, false, false]),
+            (bootstrapped(&second), [true, false, false, true, true]),
+            (bootstrapped(&alone), [true, true, false, false, false]),
+            (bootstrapped(&first), [true, false, true, false, false]),
         ] {
             let flags = [&unsaid, &alone, &first, &second, &ipv4];
             let found = flags.map(|requested| requested.check_against(&cluster).is_ok());
-            assert_eq!(found, taken, "{}", cluster.cluster_cidr);
+            assert_eq!(found, accepted, "{}", cluster.cluster_cidr);
         }
     }
 

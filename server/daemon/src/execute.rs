@@ -113,16 +113,16 @@ pub(crate) async fn execute_intent(
             return Err(failure);
         }
     }
-    let began = jiff::Timestamp::now();
+    let started_at = jiff::Timestamp::now();
     let result = perform(&client, kinds, &intent.action).await;
-    report_result(recorder, intent, began, result)
+    report_result(recorder, intent, started_at, result)
 }
 
-/// Logs the result of an intent that started at `began`, and records its event.
+/// Logs the result of an intent that started at `started_at`, and records its event.
 pub(crate) fn report_result(
     recorder: &EventRecorder,
     intent: Intent,
-    began: jiff::Timestamp,
+    started_at: jiff::Timestamp,
     result: Result<WrittenRevision, Error>,
 ) -> Result<WrittenRevision, Failure> {
     let Intent {
@@ -137,7 +137,7 @@ pub(crate) fn report_result(
         Ok(written) => {
             tracing::debug!(controller, reason, "executed a controller action");
             if let Some(event) = event {
-                event::record(recorder, controller, event, began);
+                event::record(recorder, controller, event, started_at);
             }
             Ok(written)
         }
@@ -147,7 +147,7 @@ pub(crate) fn report_result(
                 tracing::warn!(controller, reason, %error, "failed to execute a controller action");
                 if let Some(mut event) = failure_event {
                     event.message.push_str(&error.to_string());
-                    event::record(recorder, controller, event, began);
+                    event::record(recorder, controller, event, started_at);
                 }
             }
             Err(Failure {

@@ -34,11 +34,11 @@ fn workload(mesh: &Mesh, query: &ExplainRouteRequest) -> Result<Workload, Status
     let key = match query.from_kind.to_ascii_lowercase().as_str() {
         "pod" | "pods" | "po" => Some(ObjectKey::new(namespace.clone(), name.clone())),
         "deployment" | "deployments" | "deploy" => {
-            let mut of_workload = pods
+            let mut workload_pods = pods
                 .iter()
                 .filter(|(key, pod)| key.namespace == *namespace && pod.workload == *name);
-            let live = of_workload.clone().find(|(_, pod)| pod.live);
-            live.or_else(|| of_workload.next())
+            let live = workload_pods.clone().find(|(_, pod)| pod.live);
+            live.or_else(|| workload_pods.next())
                 .map(|(key, _)| key.clone())
         }
         other => {
@@ -107,7 +107,7 @@ fn request(query: &ExplainRouteRequest) -> Result<Request, Status> {
             .port_u16()
             .map_or(if https { 443 } else { 80 }, u32::from),
         head,
-        draw: 0,
+        random_value: 0,
         now_seconds: jiff::Timestamp::now().as_second().unsigned_abs(),
     })
 }
@@ -120,7 +120,7 @@ fn reply(
     let steps = explanation
         .steps
         .iter()
-        .map(|step| json!({ "what": step.what, "result": step.result, "object": step.object }));
+        .map(|step| json!({ "what": step.subject, "result": step.result, "object": step.object }));
     let document = json!({
         "from": {
             "namespace": workload.namespace,

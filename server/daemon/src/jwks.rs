@@ -58,20 +58,20 @@ pub(crate) async fn run(
         .await
         .is_some()
     {
-        let seen = fetcher.source.with(|mesh| {
-            let wanted = jwks::urls_to_fetch(mesh.view());
-            let kept = mesh.view().jwks.iter();
-            let unwanted: Vec<String> = kept
-                .filter(|(_, it)| !wanted.contains_key(&it.url))
+        let snapshot = fetcher.source.with(|mesh| {
+            let needed = jwks::urls_to_fetch(mesh.view());
+            let cached = mesh.view().jwks.iter();
+            let unused: Vec<String> = cached
+                .filter(|(_, it)| !needed.contains_key(&it.url))
                 .map(|(name, _)| name.clone())
                 .collect();
-            (wanted, unwanted)
+            (needed, unused)
         });
-        let Some((wanted, unwanted)) = seen else {
+        let Some((needed, unused)) = snapshot else {
             continue;
         };
-        tasks.retain(|(url, timeout), _| wanted.get(url) == Some(timeout));
-        for (url, timeout) in wanted {
+        tasks.retain(|(url, timeout), _| needed.get(url) == Some(timeout));
+        for (url, timeout) in needed {
             let task_key = (url.clone(), timeout);
             if tasks.len() < MAX_ISSUERS && !tasks.contains_key(&task_key) {
                 tasks.insert(
@@ -82,7 +82,7 @@ pub(crate) async fn run(
                 );
             }
         }
-        for name in unwanted {
+        for name in unused {
             let options = Default::default();
             let deleting = fetcher.client.delete(SECRET, NAMESPACE, &name, &options);
             if let Some(Err(error)) = shutdown.run_until_cancelled(deleting).await {
@@ -95,7 +95,7 @@ pub(crate) async fn run(
 /// Returns the state to store after a fetch attempt.
 fn next_state(
     url: &str,
-    known: CachedJwks,
+    current: CachedJwks,
     outcome: Result<String, String>,
     now: Timestamp,
 ) -> CachedJwks {
@@ -107,11 +107,11 @@ fn next_state(
             ..CachedJwks::default()
         },
         Err(error) => {
-            let since: Timestamp = known.failing_since.parse().unwrap_or(now);
+            let since: Timestamp = current.failing_since.parse().unwrap_or(now);
             let keys = if now.duration_since(since) > MAX_OUTAGE {
                 String::new()
             } else {
-                known.keys
+                current.keys
             };
             CachedJwks {
                 url,
@@ -132,7 +132,7 @@ impl JwksFetcher {
             .fold(0u128, |all, byte| (all << 8) | u128::from(*byte));
         let name = format!("issuer-keys-{digest:032x}");
         // Returns `None` while the mesh is relisting its objects.
-        let known = || {
+        let current = || {
             self.source
                 .with(|mesh| mesh.view().jwks.get(&name).cloned())
         };
@@ -147,16 +147,16 @@ impl JwksFetcher {
             } else {
                 MAX_BACKOFF.min(2 * backoff)
             };
-            if let Some(before) = known() {
+            if let Some(before) = current() {
                 let outcome = outcome.map(|(keys, _)| keys);
-                let kept = next_state(
+                let cached = next_state(
                     &url,
                     before.clone().unwrap_or_default(),
                     outcome,
                     Timestamp::now(),
                 );
-                if before.as_ref() != Some(&kept)
-                    && let Err(error) = self.write(&name, &kept, before.is_some()).await
+                if before.as_ref() != Some(&cached)
+                    && let Err(error) = self.write(&name, &cached, before.is_some()).await
                 {
                     tracing::warn!(url, %error, "failed to store an issuer's JWKS");
                     remaining = MIN_FETCH_INTERVAL;
@@ -165,7 +165,7 @@ impl JwksFetcher {
             // Deleting the Secret triggers an immediate fetch.
             while !remaining.is_zero() {
                 tokio::time::sleep(MIN_FETCH_INTERVAL).await;
-                remaining = known().flatten().map_or(Duration::ZERO, |_| {
+                remaining = current().flatten().map_or(Duration::ZERO, |_| {
                     remaining.saturating_sub(MIN_FETCH_INTERVAL)
                 });
             }
@@ -210,13 +210,13 @@ impl JwksFetcher {
     async fn write(
         &self,
         name: &str,
-        kept: &CachedJwks,
+        cached: &CachedJwks,
         exists: bool,
     ) -> Result<(), trireme_client::Error> {
         let secret = json!({
             "apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE,
             "metadata": {"name": name, "namespace": NAMESPACE},
-            "stringData": {"url": kept.url, "keys": kept.keys, "error": kept.error, "failingSince": kept.failing_since},
+            "stringData": {"url": cached.url, "keys": cached.keys, "error": cached.error, "failingSince": cached.failing_since},
         });
         match exists {
             true => self.client.update(SECRET, &secret).await.map(drop),
@@ -236,11 +236,15 @@ mod tests {
     #[test]
     fn keys_stay_valid_for_a_week_of_issuer_outage() {
         let day = |number: i64| Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * number);
-        let down = |known, number| next_state("url", known, Err("down".to_owned()), day(number));
+        let down =
+            |current, number| next_state("url", current, Err("down".to_owned()), day(number));
         let good = next_state("url", CachedJwks::default(), Ok("keys".to_owned()), day(0));
-        let kept = down(down(good.clone(), 1), 8);
-        assert_eq!((kept.keys.as_str(), kept.error.as_str()), ("keys", "down"));
-        let lost = down(kept, 9);
+        let cached = down(down(good.clone(), 1), 8);
+        assert_eq!(
+            (cached.keys.as_str(), cached.error.as_str()),
+            ("keys", "down")
+        );
+        let lost = down(cached, 9);
         assert_eq!(lost.keys, "");
         assert_eq!(
             next_state("url", lost, Ok("keys".to_owned()), day(10)),

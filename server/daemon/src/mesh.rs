@@ -23,7 +23,7 @@ use crate::stored::{self, object};
 
 /// Delay before relisting after the watch has ended, or while no leader confirms that this replica is up to date.
 const RELIST_DELAY: Duration = Duration::from_millis(100);
-/// The user info extra that names the pod to which a service account token is bound.
+/// Key of the user info extra that holds the name of the pod to which a service account token is bound.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 /// Storage key prefix of all RBAC roles and bindings.
 const RBAC_PREFIX: &[u8] = b"/registry/rbac.authorization.k8s.io/";

@@ -92,13 +92,13 @@ async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
             "metadata": { "name": SELF_SIGNED_CA_SECRET, "namespace": NAMESPACE, "finalizers": [FINALIZER] },
             "stringData": { "ca-cert.pem": ca.certificate_pem(), "ca-key.pem": ca.key_pem() },
         });
-        let new = !has_propagated(&mesh);
-        if new {
+        let is_new_cluster = !has_propagated(&mesh);
+        if is_new_cluster {
             secret["metadata"]["annotations"] = json!({ CA_IN_USE_ANNOTATION: "true" });
         }
         let created = client.create(kinds::SECRET, NAMESPACE, &secret).await;
         created.context("failed to create the CA Secret")?;
-        return Ok(new);
+        return Ok(is_new_cluster);
     };
     activate(client, secret).await
 }
@@ -109,7 +109,7 @@ async fn reconcile(client: &Client, replica: &Replica) -> Result<()> {
     if let Some(provided) = provided {
         activate(client, provided).await?;
     }
-    let Some(own) = stored(replica, kinds::SECRET, SELF_SIGNED_CA_SECRET) else {
+    let Some(generated) = stored(replica, kinds::SECRET, SELF_SIGNED_CA_SECRET) else {
         return Ok(());
     };
     let lifetime = || {
@@ -117,7 +117,7 @@ async fn reconcile(client: &Client, replica: &Replica) -> Result<()> {
         let options = MeshConfig::parse(MeshConfig::text_of(&options).unwrap_or_default());
         options.unwrap_or_default().certificate_lifetime()
     };
-    if let Some(next) = ca_rotation::next_step(own, lifetime, Timestamp::now())? {
+    if let Some(next) = ca_rotation::next_step(generated, lifetime, Timestamp::now())? {
         client
             .update(kinds::SECRET, &next)
             .await

@@ -56,7 +56,10 @@ pub fn cluster(ca_pem: &str) -> Result<String> {
 }
 
 /// Returns the TLS configuration of the Raft port, which only accepts certificates from the peer CA.
-fn peer_tls(own: Arc<ReloadableCertificate>, ca_pem: &str) -> Result<rustls::ServerConfig> {
+fn peer_tls(
+    certificate_resolver: Arc<ReloadableCertificate>,
+    ca_pem: &str,
+) -> Result<rustls::ServerConfig> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in certificates(ca_pem)? {
         roots.add(certificate)?;
@@ -64,7 +67,7 @@ fn peer_tls(own: Arc<ReloadableCertificate>, ca_pem: &str) -> Result<rustls::Ser
     let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(roots)).build()?;
     let mut tls = rustls::ServerConfig::builder()
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(own);
+        .with_cert_resolver(certificate_resolver);
     tls.alpn_protocols = vec![b"h2".to_vec()];
     Ok(tls)
 }

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! Every transaction that writes a Secret is conditional on the revision of `/sealing/current`. Once that key is
-//! created or rotated, no server can write a Secret in the old form, so one pass over all Secrets (`reencrypt`) is
-//! enough. An old key is deleted when no readable revision needs it.
+//! created or rotated, no server can write a Secret in plaintext or with the previous key, so one pass over all Secrets
+//! (`reencrypt`) is enough. An old key is deleted when no readable revision needs it.
 //!
 //! Releases before cluster version [`ENCRYPTION_CLUSTER_VERSION`] cannot read encrypted Secrets. Until the upgrade to
 //! that version is finalized, there is no key and Secrets are stored in plaintext.

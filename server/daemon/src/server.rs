@@ -77,8 +77,8 @@ pub enum Start {
 pub struct ServerOptions {
     pub data: PathBuf,
     pub name: String,
-    /// Address at which other machines reach this server. If it differs from the stored one, the server moves there;
-    /// unset values keep their stored ones.
+    /// Address at which other machines reach this server. If it differs from the stored address, the membership is
+    /// updated. An unset address or port keeps its stored value.
     pub address: Option<IpAddr>,
     pub api_port: Option<u16>,
     pub peer_port: Option<u16>,
@@ -120,9 +120,9 @@ pub async fn run(
     let _ = rustls::crypto::ring::default_provider().install_default();
     let stop = CancellationToken::new();
     // Start auditing first, so that an invalid policy is rejected before anything else happens.
-    let auditing = options.audit.as_ref();
-    let auditing = auditing.map(|audit| AuditBackend::start(audit, stop.clone()));
-    let auditing = auditing.transpose()?;
+    let audit_backend = options.audit.as_ref();
+    let audit_backend = audit_backend.map(|audit| AuditBackend::start(audit, stop.clone()));
+    let audit_backend = audit_backend.transpose()?;
     let cidrs = ClusterCidrs::read(
         options.cluster_cidr.as_deref(),
         options.service_cidr.as_deref(),
@@ -137,10 +137,14 @@ pub async fn run(
         directory.write_identity(&identity)?;
         tracing::info!(ranges = identity.ipv6, "enabled IPv6 for the cluster");
     }
-    let moved = relocate(&mut identity, &options)?;
-    let credentials =
-        Credentials::open(&directory, &identity, options.certificate_lifetime, moved)?;
-    if moved {
+    let address_changed = relocate(&mut identity, &options)?;
+    let credentials = Credentials::open(
+        &directory,
+        &identity,
+        options.certificate_lifetime,
+        address_changed,
+    )?;
+    if address_changed {
         tracing::info!(
             api = identity.api_address,
             peer = identity.peer_address,
@@ -184,19 +188,19 @@ pub async fn run(
         peers: Peers::new(client_tls.clone()),
         version: options.version.clone(),
     };
-    let members = MeshSource::new();
+    let mesh_source = MeshSource::new();
     let registry = Registry::new();
     let mesh_service = MeshService {
         name: identity.name.clone(),
         replica: replica.clone(),
         registry: registry.clone(),
-        source: members.clone(),
+        source: mesh_source.clone(),
         peers: Peers::new(client_tls.clone()),
     };
     let dashboard = Dashboard::new(replica.clone(), client_tls.clone(), stop.clone());
     tokio::spawn(dashboard.clone().run_expiry());
     let services = GrpcServices::default()
-        .with(dashboard.reports(crate::mesh::admit(members.clone())))
+        .with(dashboard.reports(crate::mesh::admit(mesh_source.clone())))
         .with(ClusterServer::new(cluster))
         .with(MeshServer::new(mesh_service));
     let inputs = AssemblyInputs {
@@ -215,23 +219,24 @@ pub async fn run(
             client_verifier: Some(client_auth.clone()),
             limits: Limits::default(),
         },
-        source: members.clone(),
+        source: mesh_source.clone(),
         registry,
         history: options.history,
     };
     let Assembly {
         api,
         conditions,
-        mesh_informer: following,
-        compaction: compacting,
+        mesh_informer: informer_task,
+        compaction: compaction_task,
     } = assemble(inputs, stop.clone())?;
     if let Some(file) = options.authentication {
         let known = authentication::load(&api, &file)?;
-        let following = authentication::reload_on_change(api.clone(), file, known, stop.clone());
-        tokio::spawn(following);
+        let informer_task =
+            authentication::reload_on_change(api.clone(), file, known, stop.clone());
+        tokio::spawn(informer_task);
     }
-    if let Some(auditing) = &auditing {
-        api.enable_audit(auditing.audit.clone());
+    if let Some(audit_backend) = &audit_backend {
+        api.enable_audit(audit_backend.audit.clone());
     }
     api.offload_to(Arc::new(trireme_api::BlockingPool));
     let tls = serving_tls(credentials.server.clone(), client_auth);
@@ -242,7 +247,7 @@ pub async fn run(
         stop.clone(),
     ));
     let mesh_inputs = MeshInputs {
-        source: members,
+        source: mesh_source,
         changes: conditions,
     };
     tracing::info!(
@@ -254,9 +259,9 @@ pub async fn run(
 
     become_member(&directory, &mut identity, &replica, &client_tls, &shutdown).await?;
     credentials.write_kubeconfig()?;
-    let (begun, stopped) = (replica.clone(), stop.clone());
+    let (started, stopped) = (replica.clone(), stop.clone());
     tokio::spawn(async move {
-        if wait_for_bootstrap(&begun, &stopped).await.is_ok() {
+        if wait_for_bootstrap(&started, &stopped).await.is_ok() {
             ready.notify_one();
         }
     });
@@ -293,13 +298,13 @@ pub async fn run(
     stop.cancel();
     // The panic hook has already reported any panic in these tasks, and the server is stopping anyway.
     let _ = api_server.await;
-    let _ = compacting.await;
-    let _ = following.await;
+    let _ = compaction_task.await;
+    let _ = informer_task.await;
     stop_peers.cancel();
     replica.shutdown().await;
     let _ = peer_server.await;
-    if let Some(auditing) = auditing {
-        auditing.flush().await;
+    if let Some(audit_backend) = audit_backend {
+        audit_backend.flush().await;
     }
     tracing::info!("stopped");
     Ok(())
@@ -321,7 +326,8 @@ async fn load_or_create_identity(
                 options.name
             );
         }
-        // Every server that this one knew may have been replaced while it was down.
+        // Add the servers from `--join`, because every server that this one knew may have been replaced while it was
+        // down.
         if let Start::Join { servers, .. } = &options.start {
             identity.others.retain(|known| !servers.contains(known));
             identity.others.extend(servers.iter().cloned());
@@ -380,20 +386,20 @@ async fn load_or_create_identity(
 
 /// Applies the address and port options to `identity`. Returns true if they changed it.
 fn relocate(identity: &mut Identity, options: &ServerOptions) -> Result<bool> {
-    let mut moved = false;
-    for (own, port) in [
+    let mut address_changed = false;
+    for (local, port) in [
         (&mut identity.api_address, options.api_port),
         (&mut identity.peer_address, options.peer_port),
     ] {
-        let old: SocketAddr = own.parse().with_context(|| format!("{own:?}"))?;
+        let old: SocketAddr = local.parse().with_context(|| format!("{local:?}"))?;
         let new = SocketAddr::new(
             options.address.unwrap_or(old.ip()),
             port.unwrap_or(old.port()),
         );
-        moved |= new != old;
-        *own = new.to_string();
+        address_changed |= new != old;
+        *local = new.to_string();
     }
-    Ok(moved)
+    Ok(address_changed)
 }
 
 /// Waits until this server is a member of the Raft group. The first server initializes the group; the others request to
@@ -416,36 +422,36 @@ async fn become_member(
         let _ = tokio::time::timeout(LEADER_TIMEOUT, read).await;
     }
     let known = replica.member(identity.id);
-    let has_moved = known.is_some_and(|known| known != member);
-    if identity.member && !has_moved {
+    let address_changed = known.is_some_and(|known| known != member);
+    if identity.member && !address_changed {
         return Ok(());
     }
-    if identity.bootstrap && !has_moved {
+    if identity.bootstrap && !address_changed {
         if replica.status().members.is_empty() {
             replica
                 .initialize(BTreeMap::from([(identity.id, member)]))
                 .await?;
         }
-        // Only record the membership once this server has been the leader, after which its store can never be empty.
-        // Otherwise the next start records it.
+        // Record the membership only after this server has been the leader, because from then on its store can never be
+        // empty. If no leader is elected in time, the next start records it.
         if replica.wait_for_leader(LEADER_TIMEOUT).await.is_none() {
             return Ok(());
         }
         // Set the cluster version before any write, so that even the first Secret is encrypted.
-        let begun = async {
+        let started = async {
             while !replica.start_at_max_cluster_version().await {
                 tokio::time::sleep(LOG_POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(LEADER_TIMEOUT, begun).await.is_err() {
+        if tokio::time::timeout(LEADER_TIMEOUT, started).await.is_err() {
             tracing::warn!(
                 "timed out setting the initial cluster version; the cluster starts at an older version and is upgraded later"
             );
         }
     } else {
-        // A server that has moved may be the only member, so include its own address.
-        let members = replica.status().members.into_values();
-        let mut servers: Vec<String> = members.map(|member| member.api_address).collect();
+        // A server whose address has changed may be the only member, so include its own new address.
+        let mesh_source = replica.status().members.into_values();
+        let mut servers: Vec<String> = mesh_source.map(|member| member.api_address).collect();
         servers.extend(identity.others.iter().cloned());
         servers.push(identity.api_address.clone());
         servers.sort();
@@ -485,19 +491,19 @@ async fn supervise_leader_tasks(
     let mut leadership = replica.leadership();
     // Restart the tasks after a CA rotation, because the controllers publish the CA.
     let mut ca_rotations = credentials.ca_rotations();
-    let mut leading: Option<((u64, u64), CancellationToken, JoinHandle<()>)> = None;
+    let mut leader_tasks: Option<((u64, u64), CancellationToken, JoinHandle<()>)> = None;
     loop {
         let now = *leadership.borrow_and_update();
         let epoch = (now.term, *ca_rotations.borrow_and_update());
-        let same_term = leading
+        let same_term = leader_tasks
             .as_ref()
-            .is_some_and(|(own, ..)| now.is_leader && *own == epoch);
-        if !same_term && let Some((_, stop, tasks)) = leading.take() {
+            .is_some_and(|(local, ..)| now.is_leader && *local == epoch);
+        if !same_term && let Some((_, stop, tasks)) = leader_tasks.take() {
             stop.cancel();
             // The panic hook has already reported any panic.
             let _ = tasks.await;
         }
-        if now.is_leader && leading.is_none() {
+        if now.is_leader && leader_tasks.is_none() {
             tracing::info!(term = now.term, "leading");
             let stop = shutdown.child_token();
             let tasks = tokio::spawn(run_leader_tasks(
@@ -510,7 +516,7 @@ async fn supervise_leader_tasks(
                 mesh_inputs.clone(),
                 stop.clone(),
             ));
-            leading = Some((epoch, stop, tasks));
+            leader_tasks = Some((epoch, stop, tasks));
         }
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { break },
@@ -518,7 +524,7 @@ async fn supervise_leader_tasks(
             () = shutdown.cancelled() => break,
         }
     }
-    if let Some((_, stop, tasks)) = leading {
+    if let Some((_, stop, tasks)) = leader_tasks {
         stop.cancel();
         let _ = tasks.await;
     }
@@ -535,12 +541,12 @@ async fn run_leader_tasks(
     mesh_inputs: MeshInputs,
     stop: CancellationToken,
 ) {
-    let own = format!(
+    let local = format!(
         "127.0.0.1:{}",
         port_of(&identity.api_address).unwrap_or(6443)
     );
     // Write through this server's own API, like any other client.
-    let client = match Client::fixed(ClientConfig::new(vec![own], tls, "trireme")) {
+    let client = match Client::fixed(ClientConfig::new(vec![local], tls, "trireme")) {
         Ok(client) => client,
         Err(error) => {
             tracing::error!(%error, "failed to create the leader's API client");
@@ -682,12 +688,12 @@ async fn transfer_leadership(replica: &Replica) {
 }
 
 fn serving_tls(
-    own: Arc<ReloadableCertificate>,
+    local: Arc<ReloadableCertificate>,
     client_auth: Arc<OptionalClientAuth>,
 ) -> rustls::ServerConfig {
     let mut tls = rustls::ServerConfig::builder()
         .with_client_cert_verifier(client_auth)
-        .with_cert_resolver(own);
+        .with_cert_resolver(local);
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     tls
 }

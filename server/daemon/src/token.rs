@@ -66,7 +66,7 @@ pub enum TokenRejection {
 impl TokenRestrictions {
     pub fn allow(&self, server: bool, now: Timestamp) -> Result<(), TokenRejection> {
         match self.expires_at {
-            Some(ends) if now >= ends => Err(TokenRejection::Expired(ends)),
+            Some(expiry) if now >= expiry => Err(TokenRejection::Expired(expiry)),
             _ if self.nodes_only && server => Err(TokenRejection::NodesOnly),
             _ => Ok(()),
         }
@@ -81,7 +81,7 @@ impl TokenRestrictions {
         TokenRestrictions {
             nodes_only: text("for").as_deref() == Some("node"),
             // Treat an unparsable expiry as expired, because the token was meant to expire.
-            expires_at: text("ends").map(|ends| ends.parse().unwrap_or(Timestamp::UNIX_EPOCH)),
+            expires_at: text("ends").map(|expiry| expiry.parse().unwrap_or(Timestamp::UNIX_EPOCH)),
         }
     }
 }
@@ -100,8 +100,8 @@ pub fn object(
     if restrictions.nodes_only {
         data["for"] = STANDARD.encode("node").into();
     }
-    if let Some(ends) = restrictions.expires_at {
-        data["ends"] = STANDARD.encode(ends.to_string()).into();
+    if let Some(expiry) = restrictions.expires_at {
+        data["ends"] = STANDARD.encode(expiry.to_string()).into();
     }
     json!({
         "apiVersion": "v1",
@@ -113,7 +113,7 @@ pub fn object(
 }
 
 /// Looks up a token in the local replica and returns its restrictions. Call it after a read barrier.
-pub fn terms(
+pub fn find_restrictions(
     replica: &Replica,
     token: &JoinToken,
 ) -> Result<Option<TokenRestrictions>, trireme_state::RangeError> {

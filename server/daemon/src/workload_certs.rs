@@ -1,19 +1,19 @@
 //! Issues the mTLS certificates of mesh workloads.
 
 use trireme_identity::{AuthorityError, CertificateAuthority};
-use trireme_xds_server::mesh::CertificateOrder;
+use trireme_xds_server::mesh::CertificateRequest;
 
 /// Returns a certificate chain and a new private key, both PEM. The key is empty if the workload sent a CSR.
-pub(crate) fn issue(order: &CertificateOrder) -> Option<(Vec<u8>, Vec<u8>)> {
+pub(crate) fn issue(order: &CertificateRequest) -> Option<(Vec<u8>, Vec<u8>)> {
     let result = try_issue(order).inspect_err(|error| {
         tracing::error!(%error, identity = order.identity, "failed to issue a workload certificate");
     });
     result.ok()
 }
 
-fn try_issue(order: &CertificateOrder) -> Result<(Vec<u8>, Vec<u8>), AuthorityError> {
+fn try_issue(order: &CertificateRequest) -> Result<(Vec<u8>, Vec<u8>), AuthorityError> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let CertificateOrder {
+    let CertificateRequest {
         ca: by, identity, ..
     } = order;
     let ca = CertificateAuthority::from_pem(&text(&by.certificate), &text(&by.private_key))?;
@@ -48,7 +48,7 @@ mod tests {
             in_use: true,
         };
         let identity = "spiffe://cluster.local/ns/shop/sa/reviews";
-        let mut order = CertificateOrder {
+        let mut order = CertificateRequest {
             ca: by,
             identity: identity.to_owned(),
             lifetime: std::time::Duration::from_secs(60),

@@ -15,7 +15,8 @@ use crate::tap::Taps;
 use crate::traces::Store;
 use crate::traffic::Window;
 
-/// How long a query stays active, in seconds: several times the duration of a poll in which one server times out.
+/// How long a query stays active, in seconds. This is several times longer than a poll in which one server times out,
+/// so a query does not expire between polls.
 pub const QUERY_TTL_SECONDS: u64 = 10;
 
 /// The authenticated identity of a proxy.
@@ -62,8 +63,8 @@ impl Hub {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs `change` with the current second. It may start queries or expire them, but not both, because changes are
-    /// detected by their count.
+    /// Runs `change` with the state and the current time in seconds. It may start queries or expire them, but not both,
+    /// because subscription changes are detected by comparing the number of active queries.
     fn with<T>(&self, change: impl FnOnce(&mut State, u64) -> T) -> T {
         let mut state = self.lock();
         let before = state.active_queries();
@@ -96,37 +97,35 @@ impl Hub {
         }
     }
 
-    pub fn join(&self, member: ProxyIdentity) -> Arc<ProxyIdentity> {
-        let member = Arc::new(member);
-        self.lock().taps.join(Arc::downgrade(&member));
-        member
+    pub fn join(&self, proxy: ProxyIdentity) -> Arc<ProxyIdentity> {
+        let proxy = Arc::new(proxy);
+        self.lock().taps.join(Arc::downgrade(&proxy));
+        proxy
     }
 
-    pub fn subscription(&self, member: &ProxyIdentity) -> ReportSubscription {
+    pub fn subscription(&self, proxy: &ProxyIdentity) -> ReportSubscription {
         let state = self.lock();
         ReportSubscription {
-            figures: state.traffic.is_observed(&member.workload.namespace),
-            taps: state.taps.filters(member),
+            figures: state.traffic.is_observed(&proxy.workload.namespace),
+            taps: state.taps.filters(proxy),
         }
     }
 
-    pub fn ingest(&self, member: &ProxyIdentity, report: Report) {
+    pub fn ingest(&self, proxy: &ProxyIdentity, report: Report) {
         self.with(|state, now_s| {
             for mut flow in report.flows.into_iter().take(MAX_FLOWS) {
-                member.attribute(&mut flow.way);
+                proxy.attribute(&mut flow.way);
                 state.traffic.add(flow, now_s);
             }
             for mut host in report.ejected.into_iter().take(MAX_FLOWS) {
-                member.attribute(&mut host.way);
+                proxy.attribute(&mut host.way);
                 sanitize(&mut host.address);
                 state.traffic.eject(host, now_s);
             }
-            state.taps.add(
-                member,
-                &member.attribute_calls(report.tapped),
-                report.skipped,
-            );
-            for span in member.attribute_calls(report.spans) {
+            state
+                .taps
+                .add(proxy, &proxy.attribute_calls(report.tapped), report.skipped);
+            for span in proxy.attribute_calls(report.spans) {
                 state.traces.add(span);
             }
         });
@@ -134,7 +133,7 @@ impl Hub {
 }
 
 impl ProxyIdentity {
-    fn attribute(&self, way: &mut FlowKey) {
+    fn attribute(&self, flow_key: &mut FlowKey) {
         let FlowKey {
             source,
             destination,
@@ -142,8 +141,8 @@ impl ProxyIdentity {
             route,
             subset,
             ..
-        } = way;
-        match way.inbound {
+        } = flow_key;
+        match flow_key.inbound {
             true => destination.clone_from(&self.workload),
             false => source.clone_from(&self.workload),
         }
@@ -158,7 +157,7 @@ impl ProxyIdentity {
         calls.truncate(MAX_CALLS);
         for call in &mut calls {
             let Call {
-                way,
+                way: flow_key,
                 pod,
                 method,
                 authority,
@@ -171,7 +170,7 @@ impl ProxyIdentity {
                 parent,
                 ..
             } = call;
-            self.attribute(way);
+            self.attribute(flow_key);
             pod.clone_from(&self.pod);
             let texts = [
                 pod, method, authority, path, outcome, details, address, trace, span, parent,

@@ -11,7 +11,7 @@ use trireme_model::status::Status;
 use crate::Dashboard;
 use crate::servers::unavailable;
 
-/// Explains a pod's scheduling. The result names nodes and other users' pods, so it requires permission to list
+/// Explains a pod's scheduling. The result reveals nodes and other users' pods, so it requires permission to list
 /// everything that the scheduler reads.
 pub async fn explain(
     dashboard: &Dashboard,

@@ -76,13 +76,13 @@ impl Query {
     fn parsed<T: std::str::FromStr + Default>(
         &self,
         name: &str,
-        wanted: &str,
+        expected: &str,
     ) -> Result<T, Status> {
         match self.text(name) {
             "" => Ok(T::default()),
             text => text
                 .parse()
-                .map_err(|_| Status::bad_request(format!("{name}={text:?} is not {wanted}"))),
+                .map_err(|_| Status::bad_request(format!("{name}={text:?} is not {expected}"))),
         }
     }
 
@@ -160,7 +160,8 @@ pub async fn handle(
         Permission::ProxyDashboard.check(api, user)?;
         return partial_result(hub, endpoint, &query);
     }
-    // Any query may open connections to other servers. Register it, so that they are closed after the last one.
+    // Any query may open connections to other servers. Register it with the hub, so that the connections are closed
+    // when the last query has expired.
     hub.query(|_, _| ());
     let namespace = query.text("namespace").to_owned();
     match endpoint {
@@ -254,10 +255,10 @@ async fn spans(
     user: &Identity,
     query: &Query,
 ) -> QueryResponse<Vec<Call>> {
-    let own = query.spans(&dashboard.hub);
+    let local_spans = query.spans(&dashboard.hub);
     let parts = dashboard
         .servers
-        .fan_out(own, &query.peer_path("spans"))
+        .fan_out(local_spans, &query.peer_path("spans"))
         .await;
     parts.map(|parts| {
         let mut allowed = BTreeMap::new();

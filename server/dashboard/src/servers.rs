@@ -61,10 +61,10 @@ impl Servers {
 
     /// Returns a client of this server, with a server's permissions.
     pub fn local_client(&self) -> Result<Client, Status> {
-        let own = self.replica.member(self.replica.status().id);
-        let own = own
+        let local = self.replica.member(self.replica.status().id);
+        let local = local
             .ok_or_else(|| Status::unavailable("this server is not a member of the cluster yet"))?;
-        self.client(&own.api_address).map_err(unavailable)
+        self.client(&local.api_address).map_err(unavailable)
     }
 
     async fn fetch_partial<T: DeserializeOwned>(
@@ -84,7 +84,11 @@ impl Servers {
     }
 
     /// Returns this server's partial result together with those that the other servers return at `path`.
-    pub async fn fan_out<T: DeserializeOwned>(&self, own: T, path: &str) -> QueryResponse<Vec<T>> {
+    pub async fn fan_out<T: DeserializeOwned>(
+        &self,
+        local: T,
+        path: &str,
+    ) -> QueryResponse<Vec<T>> {
         let mut status = self.replica.status();
         status.members.remove(&status.id);
         let mut requests = Vec::new();
@@ -93,7 +97,7 @@ impl Servers {
         }
         let parts = join_all(requests).await;
         let mut response = QueryResponse {
-            found: vec![own],
+            found: vec![local],
             missing: BTreeMap::new(),
         };
         for (member, part) in status.members.values().zip(parts) {

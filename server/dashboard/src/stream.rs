@@ -25,8 +25,8 @@ const MAX_STREAMS: usize = 4096;
 const MAX_REPORT_BYTES: usize = 1 << 20;
 /// Timeout for the first message, in which a proxy identifies itself.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum age of a stream, whose token is only checked once. It is slightly longer than for xDS, because a proxy
-/// closes this stream together with that one.
+/// Maximum age of a stream, because its token is only checked once. It is slightly longer than the maximum age of an
+/// xDS stream, because a proxy closes both streams together.
 const MAX_AGE: Duration = Duration::from_secs(75 * 60);
 /// Minimum interval between reports, so that no proxy can keep a server busy.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(200);

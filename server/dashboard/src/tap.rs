@@ -14,7 +14,7 @@ const MAX_TAPS: usize = 64;
 /// Maximum number of taps per user, so that one user cannot take them all. Changing a filter leaves the old tap open
 /// for a few seconds.
 const MAX_TAPS_PER_USER: usize = 16;
-/// Maximum number of requests buffered per tap between polls: a few screens, about 300 KB.
+/// Maximum number of requests buffered per tap between polls: a few screens of output, about 300 KB.
 const MAX_BUFFERED_CALLS: usize = 500;
 
 /// A user's selection of proxies and requests. Empty fields match anything.
@@ -30,11 +30,11 @@ pub struct Tap {
 }
 
 impl Tap {
-    fn matches(&self, member: &ProxyIdentity) -> bool {
-        let fits = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
-        fits(&self.namespace, &member.workload.namespace)
-            && fits(&self.workload, &member.workload.name)
-            && fits(&self.pod, &member.pod)
+    fn matches(&self, proxy: &ProxyIdentity) -> bool {
+        let field_matches = |filter: &str, actual: &str| filter.is_empty() || filter == actual;
+        field_matches(&self.namespace, &proxy.workload.namespace)
+            && field_matches(&self.workload, &proxy.workload.name)
+            && field_matches(&self.pod, &proxy.pod)
     }
 }
 
@@ -76,18 +76,18 @@ impl Taps {
     }
 
     /// Registers a proxy until it is dropped.
-    pub fn join(&mut self, member: Weak<ProxyIdentity>) {
+    pub fn join(&mut self, proxy: Weak<ProxyIdentity>) {
         self.members.retain(|known| known.strong_count() > 0);
-        self.members.push(member);
+        self.members.push(proxy);
     }
 
-    pub fn filters(&self, member: &ProxyIdentity) -> Vec<Filter> {
-        let matching = self.open.keys().filter(|tap| tap.matches(member));
+    pub fn filters(&self, proxy: &ProxyIdentity) -> Vec<Filter> {
+        let matching = self.open.keys().filter(|tap| tap.matches(proxy));
         matching.map(|tap| tap.filter.clone()).collect()
     }
 
-    pub fn add(&mut self, member: &ProxyIdentity, calls: &[Call], skipped: u32) {
-        for (tap, (_, buffer)) in self.open.iter_mut().filter(|(tap, _)| tap.matches(member)) {
+    pub fn add(&mut self, proxy: &ProxyIdentity, calls: &[Call], skipped: u32) {
+        for (tap, (_, buffer)) in self.open.iter_mut().filter(|(tap, _)| tap.matches(proxy)) {
             buffer.skipped += u64::from(skipped);
             for call in calls
                 .iter()
@@ -107,16 +107,18 @@ impl Taps {
 
     /// Returns and clears a tap's buffered requests. The first call opens the tap.
     pub fn drain(&mut self, tap: Tap, now_s: u64) -> Result<Tapped, Status> {
-        let own = self.open.keys().filter(|it| it.user == tap.user).count();
-        if (own >= MAX_TAPS_PER_USER || self.count() >= MAX_TAPS) && !self.open.contains_key(&tap) {
+        let user_taps = self.open.keys().filter(|it| it.user == tap.user).count();
+        if (user_taps >= MAX_TAPS_PER_USER || self.count() >= MAX_TAPS)
+            && !self.open.contains_key(&tap)
+        {
             let message = format!(
-                "too many open taps ({}, of which {own} are yours); close one",
+                "too many open taps ({}, of which {user_taps} are yours); close one",
                 self.count()
             );
             return Err(Status::too_many_requests(message, QUERY_TTL_SECONDS as u32));
         }
-        let members = self.members.iter().filter_map(|member| member.upgrade());
-        let proxies = members.filter(|member| tap.matches(member)).count();
+        let members = self.members.iter().filter_map(|proxy| proxy.upgrade());
+        let proxies = members.filter(|proxy| tap.matches(proxy)).count();
         let before = self
             .open
             .insert(tap, (now_s + QUERY_TTL_SECONDS, Tapped::default()));

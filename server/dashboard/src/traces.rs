@@ -9,10 +9,10 @@ use trireme_xds::report::{Call, Filter};
 
 /// Capacity of the store: about 25,000 spans. When it is full, the largest namespace loses its oldest span.
 const MAX_BYTES: usize = 16 << 20;
-/// Maximum number of traces in a response: a screen or two.
+/// Maximum number of traces in a response, enough to fill one or two screens.
 pub const MAX_TRACES: usize = 50;
-/// Maximum number of spans per trace and namespace in one server's response. A client that keeps reusing a trace ID
-/// exceeds it.
+/// Maximum number of spans per trace and namespace in one server's response. It bounds the response if a client keeps
+/// reusing a trace ID.
 const MAX_SPANS: usize = 200;
 
 /// Criteria that at least one span of a trace must match. Empty fields match anything.

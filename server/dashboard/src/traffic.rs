@@ -8,7 +8,8 @@ use trireme_xds::report::{Counts, Ejected, Flow, FlowKey, Party};
 
 use crate::hub::QUERY_TTL_SECONDS;
 
-/// Window over which rates are averaged, in seconds: stable at a few requests per second, and quick to show a change.
+/// Window over which rates are averaged, in seconds. It is long enough for stable rates at a few requests per second,
+/// and short enough to show a change quickly.
 const WINDOW_SECONDS: u64 = 15;
 /// Seconds from a subscription until the first full second for which all proxies report.
 const WARMUP_SECONDS: u64 = 2;
@@ -156,8 +157,8 @@ pub struct Traffic {
     pub full: bool,
 }
 
-/// Returns the endpoints of a flow that both of its proxies know. The source of a plain TCP connection is unknown to
-/// the server side.
+/// Returns the source and destination of a flow, as far as both of its proxies know them. The server side does not know
+/// the source of a plain TCP connection.
 fn ends(way: &FlowKey) -> (Option<Party>, Party) {
     (
         (!way.tcp).then(|| way.source.clone()),

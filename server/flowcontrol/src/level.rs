@@ -55,17 +55,17 @@ struct Queue {
     /// Seats occupied by this queue's executing requests.
     seats: u64,
     /// Sum over the executing requests of seats multiplied by start time.
-    since: u64,
+    weighted_start_us: u64,
     /// Seat-microseconds used by finished requests, plus the catch-up charged when the queue became active again.
     finished_work: u64,
     /// The level's dispatch count when this queue was last served.
-    served: u64,
+    last_dispatch: u64,
 }
 
 impl Queue {
     /// Returns the seat-microseconds that the queue has used so far.
     fn used(&self, now_us: u64) -> u64 {
-        self.finished_work + self.seats * now_us - self.since
+        self.finished_work + self.seats * now_us - self.weighted_start_us
     }
 }
 
@@ -84,7 +84,7 @@ pub(crate) struct Level {
     /// The level's virtual time: the usage of the most recently served queue. A queue that becomes active starts from
     /// at least this value, so that an idle flow cannot save up credit for a burst.
     virtual_time: u64,
-    served: u64,
+    dispatch_count: u64,
     pub retry_after: RetryAfter,
 }
 
@@ -101,7 +101,7 @@ impl Level {
             running: 0,
             queues: Vec::new(),
             virtual_time: 0,
-            served: 0,
+            dispatch_count: 0,
             retry_after: RetryAfter::default(),
         };
         level.configure(spec);
@@ -112,7 +112,7 @@ impl Level {
     pub fn configure(&mut self, spec: LevelSpec) {
         self.spec = spec;
         self.active = true;
-        let deck = self.deck();
+        let deck = self.queue_count();
         let idle = |queue: &Queue| queue.waiting.is_empty() && queue.seats == 0;
         while self.queues.len() > deck && self.queues.last().is_some_and(idle) {
             self.queues.pop();
@@ -126,7 +126,7 @@ impl Level {
         self.waiting == 0 && self.running == 0
     }
 
-    fn deck(&self) -> usize {
+    fn queue_count(&self) -> usize {
         match self.spec.response {
             LimitResponse::Queue { queues, .. } => queues.clamp(1, MAX_QUEUES),
             LimitResponse::Exempt | LimitResponse::Reject => 1,
@@ -195,8 +195,8 @@ impl Level {
             LimitResponse::Exempt | LimitResponse::Reject => MAX_WIDTH,
             LimitResponse::Queue { hand, .. } => {
                 let part = (self.nominal * 15).div_ceil(100);
-                let of_hand = self.nominal / hand.max(1) as u64;
-                part.min(of_hand).clamp(1, MAX_WIDTH)
+                let seats_per_queue = self.nominal / hand.max(1) as u64;
+                part.min(seats_per_queue).clamp(1, MAX_WIDTH)
             }
         }
     }
@@ -208,10 +208,10 @@ impl Level {
             LimitResponse::Exempt | LimitResponse::Reject => 1,
         };
         let mut hand = [0; MAX_HAND_SIZE];
-        let count = deal(flow, self.deck(), hand_size, &mut hand);
+        let count = deal(flow, self.queue_count(), hand_size, &mut hand);
         let best = hand[..count].iter().copied().min_by_key(|index| {
             let queue = &self.queues[*index];
-            (queue.waiting_seats, queue.used(now_us), queue.served)
+            (queue.waiting_seats, queue.used(now_us), queue.last_dispatch)
         });
         let best = best.unwrap_or(0);
         let queue = &mut self.queues[best];
@@ -249,7 +249,8 @@ impl Level {
     pub fn dequeue(&mut self, now_us: u64, width: impl Fn(usize) -> u64) -> Option<usize> {
         let waiting = self.queues.iter_mut();
         let waiting = waiting.filter(|queue| !queue.waiting.is_empty());
-        let queue = waiting.min_by_key(|queue| (queue.used(now_us), queue.seats, queue.served))?;
+        let queue =
+            waiting.min_by_key(|queue| (queue.used(now_us), queue.seats, queue.last_dispatch))?;
         let slot = queue.waiting.pop_front()?;
         queue.waiting_seats -= width(slot);
         self.waiting -= 1;
@@ -257,14 +258,14 @@ impl Level {
     }
 
     pub fn start_request(&mut self, queue: usize, width: u64, now_us: u64) {
-        self.served += 1;
+        self.dispatch_count += 1;
         self.seats += width;
         self.running += 1;
         let queue = &mut self.queues[queue];
         self.virtual_time = self.virtual_time.max(queue.used(now_us));
-        queue.served = self.served;
+        queue.last_dispatch = self.dispatch_count;
         queue.seats += width;
-        queue.since += width * now_us;
+        queue.weighted_start_us += width * now_us;
     }
 
     pub fn finish_request(&mut self, queue: usize, width: u64, started_us: u64, now_us: u64) {
@@ -272,7 +273,7 @@ impl Level {
         self.running -= 1;
         let queue = &mut self.queues[queue];
         queue.seats -= width;
-        queue.since -= width * started_us;
+        queue.weighted_start_us -= width * started_us;
         queue.finished_work += width * (now_us - started_us).max(MIN_CHARGE_US);
     }
 }

@@ -139,8 +139,8 @@ impl Subject {
                 let account = request.user.strip_prefix(SERVICE_ACCOUNT_PREFIX);
                 account
                     .and_then(|account| account.split_once(':'))
-                    .is_some_and(|(own, account)| {
-                        own == namespace && (name == WILDCARD || name == account)
+                    .is_some_and(|(pattern, account)| {
+                        pattern == namespace && (name == WILDCARD || name == account)
                     })
             }
         }
@@ -158,7 +158,7 @@ impl ResourceRule {
         else {
             return false;
         };
-        let named = |name: &String| match subresource {
+        let matches_resource = |name: &String| match subresource {
             "" => name == resource,
             part => name
                 .strip_prefix(resource)
@@ -167,7 +167,7 @@ impl ResourceRule {
         };
         list_matches(&self.verbs, request.verb)
             && list_matches(&self.groups, group)
-            && (is_wildcard(&self.resources) || self.resources.iter().any(named))
+            && (is_wildcard(&self.resources) || self.resources.iter().any(matches_resource))
             && match namespace {
                 "" => self.cluster_scope,
                 namespace => list_matches(&self.namespaces, namespace),
@@ -177,10 +177,12 @@ impl ResourceRule {
 
 impl PathRule {
     fn matches(&self, verb: &str, path: &str) -> bool {
-        let covers = |own: &String| {
-            let stem = own.trim_end_matches('*').trim_end_matches('/');
-            let below = path.strip_prefix(stem);
-            own == path || own == WILDCARD || below.is_some_and(|rest| rest.starts_with('/'))
+        let covers = |pattern: &String| {
+            let stem = pattern.trim_end_matches('*').trim_end_matches('/');
+            let suffix = path.strip_prefix(stem);
+            pattern == path
+                || pattern == WILDCARD
+                || suffix.is_some_and(|rest| rest.starts_with('/'))
         };
         list_matches(&self.verbs, verb) && self.paths.iter().any(covers)
     }

@@ -145,11 +145,11 @@ pub fn filter(text: &str) -> Option<accesslog::AccessLogFilter> {
     let alternatives = expression::log_filter(text).ok()?;
     Some(any(alternatives
         .iter()
-        .map(|tests| all(tests.iter().map(test).collect()))
+        .map(|tests| all(tests.iter().map(condition_filter).collect()))
         .collect()))
 }
 
-fn by(specifier: FilterSpecifier) -> accesslog::AccessLogFilter {
+fn filter_from(specifier: FilterSpecifier) -> accesslog::AccessLogFilter {
     accesslog::AccessLogFilter {
         filter_specifier: Some(specifier),
     }
@@ -158,14 +158,14 @@ fn by(specifier: FilterSpecifier) -> accesslog::AccessLogFilter {
 fn any(mut filters: Vec<accesslog::AccessLogFilter>) -> accesslog::AccessLogFilter {
     match filters.len() {
         1 => filters.remove(0),
-        _ => by(FilterSpecifier::OrFilter(accesslog::OrFilter { filters })),
+        _ => filter_from(FilterSpecifier::OrFilter(accesslog::OrFilter { filters })),
     }
 }
 
 fn all(mut filters: Vec<accesslog::AccessLogFilter>) -> accesslog::AccessLogFilter {
     match filters.len() {
         1 => filters.remove(0),
-        _ => by(FilterSpecifier::AndFilter(accesslog::AndFilter { filters })),
+        _ => filter_from(FilterSpecifier::AndFilter(accesslog::AndFilter { filters })),
     }
 }
 
@@ -179,14 +179,14 @@ pub fn status(op: Op, code: u32) -> accesslog::AccessLogFilter {
         op: op as i32,
         value,
     });
-    by(FilterSpecifier::StatusCodeFilter(
+    filter_from(FilterSpecifier::StatusCodeFilter(
         accesslog::StatusCodeFilter { comparison },
     ))
 }
 
-fn test(test: &LogCondition) -> accesslog::AccessLogFilter {
-    let of = |header| {
-        by(FilterSpecifier::HeaderFilter(accesslog::HeaderFilter {
+fn condition_filter(test: &LogCondition) -> accesslog::AccessLogFilter {
+    let header_filter = |header| {
+        filter_from(FilterSpecifier::HeaderFilter(accesslog::HeaderFilter {
             header: Some(header),
         }))
     };
@@ -198,8 +198,10 @@ fn test(test: &LogCondition) -> accesslog::AccessLogFilter {
             status(Op::Le, code.saturating_sub(1)),
             status(Op::Ge, code + 1),
         ]),
-        LogCondition::Path { value, equal } => of(path_header(&escape_regex(value), *equal)),
-        LogCondition::Header { name, value, equal } => of(route::HeaderMatcher {
+        LogCondition::Path { value, equal } => {
+            header_filter(path_header(&escape_regex(value), *equal))
+        }
+        LogCondition::Header { name, value, equal } => header_filter(route::HeaderMatcher {
             invert_match: !equal,
             treat_missing_header_as_empty: true,
             ..crate::route::header(name, &StringMatch::Exact(value.clone()))

@@ -1,7 +1,7 @@
 //! Retries for an application that its own sidecar cannot reach because it is shutting down or has crashed. The sidecar
 //! still accepts connections, so clients see no connect failure. The sidecar therefore marks its local reply with a
-//! header, and clients that retry on `connect-failure` also retry on that header. This is equally safe, because the
-//! application never received the request.
+//! header, and clients that retry on `connect-failure` also retry on that header. This is as safe as retrying a connect
+//! failure, because the application never received the request.
 
 use crate::proto::{accesslog, core, hcm, route};
 
@@ -54,7 +54,8 @@ pub fn add_retry_condition(policy: &mut route::RetryPolicy) {
     });
 }
 
-/// Returns a policy's retry conditions as the user configured them, without the added one.
+/// Returns a policy's retry conditions as the user configured them, without the `retriable-headers` condition that
+/// [`add_retry_condition`] appends.
 pub fn user_conditions(policy: &route::RetryPolicy) -> &str {
     let all = policy.retry_on.as_str();
     all.strip_suffix(RETRIABLE_HEADERS)

@@ -30,8 +30,8 @@ struct Group {
 /// Returns the effective locality load balancing setting: the DestinationRule's, or else the mesh-wide one. Returns
 /// `None` if it is disabled.
 pub fn locality_setting(mesh: &MeshConfig, policy: &TrafficPolicy) -> Option<LocalityLbSetting> {
-    let own = policy.load_balancer.as_ref();
-    let setting = own
+    let load_balancer = policy.load_balancer.as_ref();
+    let setting = load_balancer
         .and_then(|it| it.locality_lb_setting.as_ref())
         .or(mesh.locality_lb_setting.as_ref())
         .cloned()
@@ -191,17 +191,20 @@ fn failover_priority(endpoint: &Endpoint, setting: &LocalityLbSetting, client: C
     if client.locality.is_unknown() {
         return 0;
     }
-    let (here, there) = (client.locality, &endpoint.locality);
-    if here.region == there.region {
-        return match (here.zone == there.zone, here.sub_zone == there.sub_zone) {
+    let (client_locality, endpoint_locality) = (client.locality, &endpoint.locality);
+    if client_locality.region == endpoint_locality.region {
+        return match (
+            client_locality.zone == endpoint_locality.zone,
+            client_locality.sub_zone == endpoint_locality.sub_zone,
+        ) {
             (true, true) => 0,
             (true, false) => 1,
             (false, _) => 2,
         };
     }
     let mut rules = setting.failover.iter();
-    match rules.find(|rule| rule.from == here.region) {
-        Some(rule) if rule.to != there.region => 4,
+    match rules.find(|rule| rule.from == client_locality.region) {
+        Some(rule) if rule.to != endpoint_locality.region => 4,
         _ => 3,
     }
 }
@@ -209,13 +212,13 @@ fn failover_priority(endpoint: &Endpoint, setting: &LocalityLbSetting, client: C
 /// Returns true if the endpoint matches a `failoverPriority` entry: it has the specified label value or, if the entry
 /// has none, the same value as the client.
 fn matches_priority_label(entry: &str, endpoint: &Endpoint, client: Client<'_>) -> bool {
-    let (name, wanted) = match entry.split_once('=') {
+    let (name, expected) = match entry.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),
         None => (entry, None),
     };
-    let there = value(name, &endpoint.labels, &endpoint.locality, &endpoint.node);
-    let wanted = wanted.or_else(|| value(name, client.labels, client.locality, client.node));
-    wanted == there
+    let actual = value(name, &endpoint.labels, &endpoint.locality, &endpoint.node);
+    let expected = expected.or_else(|| value(name, client.labels, client.locality, client.node));
+    expected == actual
 }
 
 fn value(

@@ -1,7 +1,7 @@
 //! JWT authentication: generates one `jwt_authn` filter from a workload's RequestAuthentications and the origins of a
 //! legacy Policy.
 //!
-//! An invalid token is rejected. A token is required only if a Policy demands one, and then issuers from both resource
+//! An invalid token is rejected. A token is required only if a Policy requires one, and then issuers from both resource
 //! kinds are accepted.
 
 pub mod origins;

@@ -77,15 +77,15 @@ impl Rules {
     }
 
     fn message(self) -> of_requests::Rbac {
-        let whole = |policies: Policies| rbac::Rbac {
+        let to_rbac = |policies: Policies| rbac::Rbac {
             action: self.action as i32,
             policies: policies.into_iter().collect(),
             ..rbac::Rbac::default()
         };
         let shadow_prefix = self.shadow.as_ref().map_or("", |_| self.shadow_prefix);
         of_requests::Rbac {
-            rules: self.enforced.map(whole),
-            shadow_rules: self.shadow.map(whole),
+            rules: self.enforced.map(to_rbac),
+            shadow_rules: self.shadow.map(to_rbac),
             shadow_rules_stat_prefix: shadow_prefix.to_owned(),
             ..of_requests::Rbac::default()
         }
@@ -96,11 +96,11 @@ impl Rules {
     }
 
     fn into_network_filter(self) -> listener::Filter {
-        let same = self.message();
+        let http_config = self.message();
         let filter = of_connections::Rbac {
-            rules: same.rules,
-            shadow_rules: same.shadow_rules,
-            shadow_rules_stat_prefix: same.shadow_rules_stat_prefix,
+            rules: http_config.rules,
+            shadow_rules: http_config.shadow_rules,
+            shadow_rules_stat_prefix: http_config.shadow_rules_stat_prefix,
             stat_prefix: "tcp.".to_owned(),
             ..of_connections::Rbac::default()
         };
@@ -165,7 +165,7 @@ pub fn network_filters(
 
 /// Returns true if the policy matches on peer identity, which requires mTLS.
 pub fn needs_identities(spec: &AuthorizationPolicySpec) -> bool {
-    let named = |source: &AuthorizationSource| {
+    let uses_identity = |source: &AuthorizationSource| {
         let lists = [
             &source.principals,
             &source.namespaces,
@@ -180,7 +180,8 @@ pub fn needs_identities(spec: &AuthorizationPolicySpec) -> bool {
             "source.namespace",
             "source.serviceAccount",
         ];
-        sources.into_iter().any(named) || rule.when.iter().any(|it| keys.contains(&it.key.as_str()))
+        sources.into_iter().any(uses_identity)
+            || rule.when.iter().any(|it| keys.contains(&it.key.as_str()))
     })
 }
 
@@ -275,26 +276,28 @@ fn provider_rules(
 }
 
 fn rules(view: &View, workload: &Workload, port: u32, http: bool) -> Vec<Rules> {
-    let each = ACTIONS.into_iter().map(|(ours, action, shadow_prefix)| {
-        let make = |dry_run: bool| {
-            let mut all = match action {
-                Action::Allow => roles::allowed(view, workload, port, http, dry_run),
-                _ => None,
+    let each = ACTIONS
+        .into_iter()
+        .map(|(istio_action, action, shadow_prefix)| {
+            let make = |dry_run: bool| {
+                let mut all = match action {
+                    Action::Allow => roles::allowed(view, workload, port, http, dry_run),
+                    _ => None,
+                };
+                for policy in policies(view, workload, istio_action, dry_run) {
+                    // An `ALLOW` policy without rules denies everything, so create the map even if it stays empty.
+                    all.get_or_insert_default()
+                        .extend(rbac_policies(view, policy, http));
+                }
+                all
             };
-            for policy in policies(view, workload, ours, dry_run) {
-                // An `ALLOW` policy without rules denies everything, so create the map even if it stays empty.
-                all.get_or_insert_default()
-                    .extend(rbac_policies(view, policy, http));
+            Rules {
+                action,
+                enforced: make(false),
+                shadow: make(true),
+                shadow_prefix,
             }
-            all
-        };
-        Rules {
-            action,
-            enforced: make(false),
-            shadow: make(true),
-            shadow_prefix,
-        }
-    });
+        });
     each.filter(|it| it.enforced.is_some() || it.shadow.is_some())
         .collect()
 }

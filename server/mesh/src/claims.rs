@@ -34,11 +34,11 @@ pub fn metadata_matcher(
 }
 
 /// Builds a matcher for a claim that is a matching string or a list that contains one.
-pub fn claim(path: &[&str], wanted: matcher::StringMatcher) -> matcher::MetadataMatcher {
-    let text = value(MatchPattern::StringMatch(wanted));
-    let among = matcher::list_matcher::MatchPattern::OneOf(Box::new(text.clone()));
+pub fn claim(path: &[&str], expected: matcher::StringMatcher) -> matcher::MetadataMatcher {
+    let text = value(MatchPattern::StringMatch(expected));
+    let element = matcher::list_matcher::MatchPattern::OneOf(Box::new(text.clone()));
     let list = matcher::ListMatcher {
-        match_pattern: Some(among),
+        match_pattern: Some(element),
     };
     let value_matchers = vec![value(MatchPattern::ListMatch(Box::new(list))), text];
     let either = MatchPattern::OrMatch(matcher::OrMatcher { value_matchers });

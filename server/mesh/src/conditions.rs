@@ -36,7 +36,7 @@ pub enum Concern {
     /// The object takes only partial effect.
     Limited,
     /// Proxies reject part of the object.
-    Refused,
+    Rejected,
 }
 
 impl Concern {
@@ -45,7 +45,7 @@ impl Concern {
         Concern::Conflict,
         Concern::Shadowed,
         Concern::Limited,
-        Concern::Refused,
+        Concern::Rejected,
     ];
 
     /// Returns the condition type, and the condition status while a finding exists.
@@ -55,7 +55,7 @@ impl Concern {
             Concern::Conflict => ("Conflicted", "True"),
             Concern::Shadowed => ("Shadowed", "True"),
             Concern::Limited => ("Limited", "True"),
-            Concern::Refused => ("Refused", "True"),
+            Concern::Rejected => ("Refused", "True"),
         }
     }
 }
@@ -115,16 +115,16 @@ impl<'a> Findings<'a> {
     }
 
     fn rejected(&mut self, message: String) {
-        self.add(Concern::Refused, "", "RefusedByProxies", message);
+        self.add(Concern::Rejected, "", "RefusedByProxies", message);
     }
 
     /// Records a reference to something that does not exist.
-    fn missing(&mut self, what: &str, name: &str) {
+    fn missing(&mut self, description: &str, name: &str) {
         self.add(
             Concern::Unresolved,
             "IST0101",
             "ReferencedResourceNotFound",
-            format!("Referenced {what} not found: {name:?}"),
+            format!("Referenced {description} not found: {name:?}"),
         );
     }
 }

@@ -83,7 +83,7 @@ fn slice_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint>
                 ..Locality::default()
             };
             let locality = pod
-                .and_then(|pod| pod.own_locality())
+                .and_then(|pod| pod.locality_from_label())
                 .or_else(|| on_node().filter(|it| !it.is_unknown()))
                 .unwrap_or_else(zone);
             found.push(Endpoint {
@@ -211,7 +211,7 @@ fn from_workload_entry(
 
 /// Returns a pod's locality: from its own label, or else from its node.
 pub fn locality_of(view: &View, pod: &Pod) -> Locality {
-    pod.own_locality()
+    pod.locality_from_label()
         .or_else(|| view.localities.get(&pod.node).cloned())
         .unwrap_or_default()
 }

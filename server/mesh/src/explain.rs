@@ -1,4 +1,4 @@
-//! Implements `trireme explain route`: traces a request step by step and names the object responsible for each step.
+//! Implements `trireme explain route`: traces a request step by step and reports the object responsible for each step.
 //!
 //! The configuration is generated and parsed exactly as for the workload's proxy, and the route is selected by the
 //! proxy's own matching code (`trireme_proxy_core::route`), so the explanation cannot diverge from actual behaviour.
@@ -30,7 +30,7 @@ pub struct Request {
     pub host: String,
     pub port: u32,
     /// The random value used to choose among weighted clusters. Any `u64` is valid.
-    pub draw: u64,
+    pub random_value: u64,
     /// The current Unix time, used to validate JWTs.
     pub now_seconds: u64,
 }
@@ -38,7 +38,7 @@ pub struct Request {
 /// One step in the handling of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    pub what: String,
+    pub subject: String,
     pub result: String,
     /// The responsible object, if any, such as `VirtualService shop/reviews`.
     pub object: Option<String>,
@@ -53,9 +53,9 @@ pub struct Explanation {
 }
 
 impl Explanation {
-    fn add(&mut self, what: impl Into<String>, result: impl Into<String>, object: Option<&str>) {
+    fn add(&mut self, subject: impl Into<String>, result: impl Into<String>, object: Option<&str>) {
         self.steps.push(Step {
-            what: what.into(),
+            subject: subject.into(),
             result: result.into(),
             object: object.map(object_name),
         });
@@ -70,7 +70,7 @@ impl Explanation {
 impl fmt::Display for Explanation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         for step in &self.steps {
-            write!(out, "{}: {}", step.what, step.result)?;
+            write!(out, "{}: {}", step.subject, step.result)?;
             match &step.object {
                 Some(object) => writeln!(out, "  [{object}]")?,
                 None => writeln!(out)?,
@@ -86,13 +86,13 @@ fn object_name(reference: &str) -> String {
     let [_, _, _, _, namespace, kind, name] = parts[..] else {
         return reference.to_owned();
     };
-    let mut spelled = String::with_capacity(kind.len());
+    let mut kind_name = String::with_capacity(kind.len());
     for word in kind.split('-') {
         let mut chars = word.chars();
-        spelled.extend(chars.next().map(|ch| ch.to_ascii_uppercase()));
-        spelled.extend(chars);
+        kind_name.extend(chars.next().map(|ch| ch.to_ascii_uppercase()));
+        kind_name.extend(chars);
     }
-    format!("{spelled} {namespace}/{name}")
+    format!("{kind_name} {namespace}/{name}")
 }
 
 /// Explains how a request sent by the workload would be handled.
@@ -160,7 +160,7 @@ fn through_routes(
         &request.head,
         &check.metadata,
         true,
-        request.draw,
+        request.random_value,
     );
     for step in trace.steps {
         let object = step.origin.as_ref().map(|it| it.path().to_owned());
@@ -190,8 +190,14 @@ fn through_routes(
             destination::policies(action, object, &mut explanation);
             destination::clusters(mesh, workload, action, &mut explanation);
             let cluster = matched.cluster(&request.head).unwrap_or("").to_owned();
-            let onward = inbound::rewritten(request, &matched);
-            let denial = inbound::at_cluster(mesh, workload, &onward, &cluster, &mut explanation);
+            let upstream_request = inbound::rewritten(request, &matched);
+            let denial = inbound::at_cluster(
+                mesh,
+                workload,
+                &upstream_request,
+                &cluster,
+                &mut explanation,
+            );
             let outcome = denial.unwrap_or_else(|| destination::outcome(mesh, workload, &cluster));
             explanation.with_outcome(outcome)
         }

@@ -33,18 +33,18 @@ impl Context {
 
 /// Returns the EnvoyFilters in the root namespace and the workload's namespace that select the workload, sorted by
 /// priority and then by age.
-fn selecting<'a>(view: &'a View, workload: &Workload) -> Vec<&'a EnvoyFilter> {
+fn filters_for_workload<'a>(view: &'a View, workload: &Workload) -> Vec<&'a EnvoyFilter> {
     let mut filters: Vec<&EnvoyFilter> = view
         .envoy_filters
         .values()
         .map(|it| it.as_ref())
         .filter(|it| {
-            let here = [
+            let namespaces = [
                 view.mesh.root_namespace.as_str(),
                 workload.namespace.as_str(),
             ];
             let selector = it.spec.workload_selector.as_ref();
-            here.contains(&it.namespace())
+            namespaces.contains(&it.namespace())
                 && selector.is_none_or(|it| selects(&it.labels, &workload.labels))
         })
         .collect();
@@ -61,7 +61,7 @@ fn patches<'a>(
     workload: &Workload,
     apply_to: ApplyTo,
 ) -> Vec<(&'a EnvoyFilter, &'a ConfigPatch)> {
-    let filters = selecting(view, workload).into_iter();
+    let filters = filters_for_workload(view, workload).into_iter();
     let all = filters.flat_map(|it| it.spec.config_patches.iter().map(move |patch| (it, patch)));
     all.filter(|(_, patch)| patch.apply_to == apply_to)
         .collect()
@@ -123,7 +123,7 @@ pub fn routes(
         let Some(value) = value(patch, context, configuration) else {
             continue;
         };
-        let wanted = patch
+        let criteria = patch
             .r#match
             .as_ref()
             .and_then(|it| it.route_configuration.as_ref())
@@ -136,7 +136,7 @@ pub fn routes(
                 continue;
             }
             let routes = host.routes.iter_mut();
-            for route in routes.filter(|it| wanted.is_empty() || it.name == wanted) {
+            for route in routes.filter(|it| criteria.is_empty() || it.name == criteria) {
                 if let Some(route::route::Action::Route(action)) = &mut route.action
                     && let Some(inner) = rate_limit::field(value, "route")
                     && let Some(inner) = inner.as_object()
@@ -163,16 +163,16 @@ fn value<'a>(
     if !context.matches_context(matched.context) {
         return None;
     }
-    if let Some(wanted) = &matched.route_configuration {
-        let port = wanted.port_number.to_string();
+    if let Some(criteria) = &matched.route_configuration {
+        let port = criteria.port_number.to_string();
         let name = configuration.name.as_str();
-        let of_port = wanted.port_number == 0
+        let matches_port = criteria.port_number == 0
             || name == port
             || name.ends_with(&format!(":{port}"))
             || name.starts_with(&format!("http.{port}"))
             || name.starts_with(&format!("https.{port}."))
             || name == format!("inbound|{port}||");
-        if !of_port || (!wanted.name.is_empty() && wanted.name != name) {
+        if !matches_port || (!criteria.name.is_empty() && criteria.name != name) {
             return None;
         }
     }
@@ -180,14 +180,14 @@ fn value<'a>(
 }
 
 fn matches_virtual_host(patch: &ConfigPatch, host: &route::VirtualHost) -> bool {
-    let wanted = patch
+    let criteria = patch
         .r#match
         .as_ref()
         .and_then(|it| it.route_configuration.as_ref())
         .and_then(|it| it.vhost.as_ref());
-    wanted.is_none_or(|wanted| {
-        (wanted.name.is_empty() || wanted.name == host.name)
-            && (wanted.domain_name.is_empty() || host.domains.contains(&wanted.domain_name))
+    criteria.is_none_or(|criteria| {
+        (criteria.name.is_empty() || criteria.name == host.name)
+            && (criteria.domain_name.is_empty() || host.domains.contains(&criteria.domain_name))
     })
 }
 
@@ -250,7 +250,7 @@ pub fn clusters(view: &View, workload: &Workload) -> Vec<Resource> {
             continue;
         }
         if let Some(mut cluster) = rate_limit::cluster(&value.value)
-            && found.iter().all(|known| known.name != cluster.name)
+            && found.iter().all(|existing| existing.name != cluster.name)
         {
             let reference = reference("EnvoyFilter", &ObjectKey::of(&object.metadata));
             trireme_xds::metadata::set_object(&mut cluster.metadata, &reference);

@@ -114,7 +114,10 @@ impl Server {
 pub type Servers = BTreeMap<(String, u32), Vec<Server>>;
 
 /// Returns the Gateways that select a workload, oldest first.
-pub fn selecting<'a>(view: &'a View, workload: &Workload) -> Vec<&'a Arc<istio::Gateway>> {
+pub fn gateways_for_workload<'a>(
+    view: &'a View,
+    workload: &Workload,
+) -> Vec<&'a Arc<istio::Gateway>> {
     let mut gateways: Vec<_> = view
         .gateways
         .values()
@@ -154,7 +157,7 @@ pub fn workload_ports(view: &View, workload: &Workload, number: u32) -> Vec<u32>
     let pod = view.pods.get(&workload.key());
     let services = view
         .registry
-        .selecting(&workload.namespace, &workload.labels);
+        .services_selecting(&workload.namespace, &workload.labels);
     let mut targets: Vec<u32> = services
         .iter()
         .filter_map(|service| match &service.port(number)?.target {
@@ -192,7 +195,7 @@ pub fn servers(view: &View, workload: &Workload) -> Servers {
 /// Returns the servers that Istio Gateways define for a workload, before conflicts are resolved.
 pub fn istio_servers(view: &View, workload: &Workload) -> Vec<Server> {
     let mut servers = Vec::new();
-    for gateway in selecting(view, workload) {
+    for gateway in gateways_for_workload(view, workload) {
         let key = ObjectKey::of(&gateway.metadata);
         for server in &gateway.spec.servers {
             let Some(port) = &server.port else { continue };
@@ -265,9 +268,13 @@ fn route_name(
 
 fn hosts(server: &istio::Server, namespace: &str) -> Vec<(String, String)> {
     let entries = server.hosts.iter().map(|text| {
-        let (within, host) = text.split_once('/').unwrap_or(("*", text));
-        let within = if within == "." { namespace } else { within };
-        (within.to_owned(), host.to_ascii_lowercase())
+        let (host_namespace, host) = text.split_once('/').unwrap_or(("*", text));
+        let host_namespace = if host_namespace == "." {
+            namespace
+        } else {
+            host_namespace
+        };
+        (host_namespace.to_owned(), host.to_ascii_lowercase())
     });
     entries.collect()
 }
@@ -321,8 +328,8 @@ fn can_share(old: &Server, new: &Server) -> bool {
 /// VirtualService's namespace.
 pub fn shared_hosts(server: &Server, routing: &Routing) -> Vec<String> {
     let mut shared = BTreeSet::new();
-    for (within, outer) in &server.hosts {
-        if within != "*" && *within != routing.key.namespace {
+    for (host_namespace, outer) in &server.hosts {
+        if host_namespace != "*" && *host_namespace != routing.key.namespace {
             continue;
         }
         for inner in &routing.hosts {

@@ -93,7 +93,7 @@ fn endpoint(listener: &IngressListener, workload: &Workload) -> Option<(String, 
 fn service_ports(view: &View, scope: &Scope, workload: &Workload) -> BTreeMap<u32, InboundPort> {
     let mut services: Vec<&Arc<Service>> = view
         .registry
-        .selecting(&workload.namespace, &workload.labels);
+        .services_selecting(&workload.namespace, &workload.labels);
     services.sort_by_key(|it| (it.origin, it.created, it.host.clone()));
     let pool = scope
         .sidecar
@@ -113,7 +113,7 @@ fn service_ports(view: &View, scope: &Scope, workload: &Workload) -> BTreeMap<u3
                 Some(existing) => existing.services.push(service.clone()),
                 None => {
                     let rule = scope.rule(&service.host);
-                    let own = rule.map(|rule| rule.policy(port.number, None));
+                    let port_policy = rule.map(|rule| rule.policy(port.number, None));
                     let ingress = InboundPort {
                         number,
                         protocol: port.protocol,
@@ -121,7 +121,9 @@ fn service_ports(view: &View, scope: &Scope, workload: &Workload) -> BTreeMap<u3
                         service_port: port.number,
                         endpoint: None,
                         tls: None,
-                        connection_pool: pool.clone().or(own.and_then(|it| it.connection_pool)),
+                        connection_pool: pool
+                            .clone()
+                            .or(port_policy.and_then(|it| it.connection_pool)),
                         reference: None,
                         bind: None,
                     };

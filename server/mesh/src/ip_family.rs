@@ -1,5 +1,5 @@
 //! IP families of a workload (IPv4, IPv6 or dual-stack). A workload receives configuration only for its own families,
-//! because it cannot reach services in the other.
+//! because it cannot reach addresses of any other family.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,9 +83,12 @@ impl IpFamilies {
     /// Restricts each Kubernetes Service to these families, in this order. Removes Services that have none of them.
     pub fn restrict_services(self, services: &mut BTreeMap<String, Arc<Service>>) {
         services.retain(|_, service| {
-            let own = &service.families;
-            let shared = self.in_order().iter().filter(|family| own.contains(family));
-            if shared.clone().eq(own) {
+            let service_families = &service.families;
+            let shared = self
+                .in_order()
+                .iter()
+                .filter(|family| service_families.contains(family));
+            if shared.clone().eq(service_families) {
                 return true;
             }
             let families: Vec<IpFamily> = shared.copied().collect();

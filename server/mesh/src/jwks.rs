@@ -98,8 +98,8 @@ pub(crate) fn usable_jwks<'a>(view: &'a View, rule: &'a JwtRule) -> Option<&'a s
     is_usable(&serde_json::from_str(text).ok()?).then_some(text.as_str())
 }
 
-/// Returns a JWKS that validates no token, because Envoy rejects an empty one. Its public key is an English sentence,
-/// so no matching private key is known.
+/// Returns a JWKS that validates no token, because Envoy rejects an empty JWKS. The bytes of its Ed25519 public key are
+/// an English sentence, so no matching private key is known.
 pub(crate) fn reject_all_jwks() -> String {
     let x = URL_SAFE_NO_PAD.encode("keys of the issuer are not known");
     json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "alg": "EdDSA", "kid": "unknown", "x": x}]})

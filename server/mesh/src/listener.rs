@@ -40,10 +40,10 @@ const DETECTION_TIMEOUT_MS: u64 = 500;
 pub fn finish(
     view: &View,
     workload: &Workload,
-    edge: ListenerClass,
+    class: ListenerClass,
     listeners: Vec<pb::Listener>,
 ) -> Vec<Resource> {
-    let telemetry = Settings::of(view, workload, edge);
+    let telemetry = Settings::of(view, workload, class);
     let families = IpFamilies::of(view, workload);
     let finished = listeners.into_iter().map(|mut listener| {
         families.bind_all_families(&mut listener);

@@ -42,12 +42,12 @@ impl Locality {
 
     /// Returns true if this locality matches a pattern such as `region/zone/*` or `region`.
     pub fn matches(&self, pattern: &str) -> bool {
-        let mine = [&self.region, &self.zone, &self.sub_zone];
+        let levels = [&self.region, &self.zone, &self.sub_zone];
         let mut parts = pattern.split('/');
-        for own in mine {
+        for level in levels {
             match parts.next() {
                 None | Some("*") => return true,
-                Some(part) if part == own => {}
+                Some(part) if part == level => {}
                 Some(_) => return false,
             }
         }
@@ -74,12 +74,12 @@ mod tests {
 
     #[test]
     fn patterns_match_by_prefix_or_wildcard() {
-        let here = Locality::parse("eu/a/1");
+        let locality = Locality::parse("eu/a/1");
         for pattern in ["eu", "eu/*", "eu/a", "eu/a/*", "eu/a/1", "*"] {
-            assert!(here.matches(pattern), "{pattern}");
+            assert!(locality.matches(pattern), "{pattern}");
         }
         for pattern in ["us", "eu/b", "eu/b/*", "eu/a/2"] {
-            assert!(!here.matches(pattern), "{pattern}");
+            assert!(!locality.matches(pattern), "{pattern}");
         }
     }
 }

@@ -95,10 +95,10 @@ impl Mesh {
             assignments.clear();
         } else {
             for host in &invalidation.endpoints {
-                let of_host = assignments
+                let host_entries = assignments
                     .range((host.clone(), String::new(), min_scope_key(), String::new())..);
-                let of_host = of_host.take_while(|((other, ..), _)| other == host);
-                let keys: Vec<AssignmentKey> = of_host.map(|(key, _)| key.clone()).collect();
+                let host_entries = host_entries.take_while(|((other, ..), _)| other == host);
+                let keys: Vec<AssignmentKey> = host_entries.map(|(key, _)| key.clone()).collect();
                 for key in keys {
                     assignments.remove(&key);
                 }
@@ -304,8 +304,8 @@ impl Mesh {
                     .into_iter()
                     .chain(second_address(&self.view, workload))
                 {
-                    let own = format!("{address}_");
-                    listeners.retain(|it| !it.name.starts_with(&own));
+                    let name_prefix = format!("{address}_");
+                    listeners.retain(|it| !it.name.starts_with(&name_prefix));
                 }
                 listeners.extend(listener::inbound(&self.view, scope, workload));
                 listeners

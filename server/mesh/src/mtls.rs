@@ -10,7 +10,7 @@ use trireme_model::istio::v1alpha1_security::{PeerMode, Policy};
 use trireme_model::istio::{MutualTlsMode, PeerAuthentication};
 
 use crate::authentication::origins::WorkloadPort;
-use crate::cluster::transport::{TLS_SOCKET, named, san, socket, versions};
+use crate::cluster::transport::{TLS_SOCKET, san, sds_config, socket, versions};
 use crate::endpoint::endpoints;
 use crate::proto::{boolean, core, matcher, tls};
 use crate::protocol::{Protocol, Treatment};
@@ -118,23 +118,23 @@ pub(crate) fn peer_authentication<'a>(
         selector.is_none_or(|it| it.match_labels.is_empty())
     };
     let general = |it: &'a PeerAuthentication| Some((mode_of(it.spec.mtls.as_ref()?.mode)?, it));
-    let of_workload = all
+    let workload_policy = all
         .iter()
         .copied()
         .find(|it| it.namespace() == namespace && selects_workload(it));
-    let of_port =
-        of_workload.and_then(|it| Some((mode_of(it.spec.port_level_mtls.get(&port)?.mode)?, it)));
-    let within = |policy_namespace: &str| {
+    let port_mode = workload_policy
+        .and_then(|it| Some((mode_of(it.spec.port_level_mtls.get(&port)?.mode)?, it)));
+    let namespace_mode = |policy_namespace: &str| {
         let policy = all
             .iter()
             .copied()
             .find(|it| it.namespace() == policy_namespace && is_namespace_wide(it));
         policy.and_then(general)
     };
-    of_port
-        .or_else(|| of_workload.and_then(general))
-        .or_else(|| within(namespace))
-        .or_else(|| within(root))
+    port_mode
+        .or_else(|| workload_policy.and_then(general))
+        .or_else(|| namespace_mode(namespace))
+        .or_else(|| namespace_mode(root))
 }
 
 /// Returns true if a pod accepts mTLS on a port.
@@ -163,14 +163,14 @@ fn common(alpn: &[&str], names: Vec<tls::SubjectAltNameMatcher>) -> tls::CommonT
     tls::CommonTlsContext {
         tls_params: Some(versions()),
         alpn_protocols: alpn.iter().map(|it| (*it).to_owned()).collect(),
-        tls_certificate_sds_secret_configs: vec![named(WORKLOAD_CERT_SECRET.to_owned())],
+        tls_certificate_sds_secret_configs: vec![sds_config(WORKLOAD_CERT_SECRET.to_owned())],
         validation_context_type: Some(ValidationContextType::CombinedValidationContext(
             CombinedCertificateValidationContext {
                 default_validation_context: Some(tls::CertificateValidationContext {
                     match_typed_subject_alt_names: names,
                     ..tls::CertificateValidationContext::default()
                 }),
-                validation_context_sds_secret_config: Some(named(ROOT_CA_SECRET.to_owned())),
+                validation_context_sds_secret_config: Some(sds_config(ROOT_CA_SECRET.to_owned())),
                 ..CombinedCertificateValidationContext::default()
             },
         )),

@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::istio::host_ownership::{
     CLAIMS_ANNOTATION, CREATE_REVISION_ANNOTATION, GRANT_ANNOTATION, MODE_ANNOTATION,
-    OWNERS_ANNOTATION, REPORT, list, owners, recorded,
+    OWNERS_ANNOTATION, REPORT, list, owners, recorded_claims,
 };
 use trireme_model::kinds::Kind;
 use trireme_model::{Value, meta};
@@ -88,7 +88,7 @@ pub struct Violation {
     pub offender: Source,
     /// The claimed item, for messages: `host shop.example.com`, `port 8443` or `address 10.43.0.7`.
     pub subject: String,
-    pub objection: DenialReason,
+    pub reason: DenialReason,
     /// True if the claim applies to a gateway, false if it applies to sidecars.
     pub is_on_gateway: bool,
 }
@@ -111,7 +111,7 @@ impl Claimant {
         let revision = annotation(CREATE_REVISION_ANNOTATION).and_then(|it| it.parse().ok());
         let version = metadata.resource_version.as_deref().unwrap_or_default();
         let mut by_host: BTreeMap<String, Vec<_>> = BTreeMap::new();
-        for (claim, revision) in recorded(annotation(CLAIMS_ANNOTATION), version) {
+        for (claim, revision) in recorded_claims(annotation(CLAIMS_ANNOTATION), version) {
             let of_host = by_host.entry(claim.host).or_default();
             of_host.push((claim.target, claim.listener, revision));
         }
@@ -126,8 +126,8 @@ impl Claimant {
         }
     }
 
-    /// Returns the rank of the object's claim on a host, spelled as in the object. `gateway` selects among a route's
-    /// claims, and `port` among a Gateway's.
+    /// Returns the rank of the object's claim on `host`, which must be written as it is in the object. A route has one
+    /// claim per Gateway, selected by `gateway`. A Gateway has one claim per port, selected by `port`.
     fn rank(&self, host: &str, gateway: Option<&str>, port: Option<u32>) -> Rank {
         let all = self.recorded.get(&host.to_ascii_lowercase());
         let matching = all.into_iter().flatten().filter(|(target, listener, _)| {

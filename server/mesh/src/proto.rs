@@ -71,21 +71,21 @@ pub fn ads() -> core::ConfigSource {
 }
 
 /// Converts a percentage to a `FractionalPercent` with a precision of 0.0001%.
-pub fn share(percent: &Percent) -> kind::FractionalPercent {
+pub fn fractional_percent(percent: &Percent) -> kind::FractionalPercent {
     kind::FractionalPercent {
         numerator: (percent.value.clamp(0.0, 100.0) * 10_000.0).round() as u32,
         denominator: kind::fractional_percent::DenominatorType::Million as i32,
     }
 }
 
-pub fn all() -> kind::FractionalPercent {
+pub fn hundred_percent() -> kind::FractionalPercent {
     kind::FractionalPercent {
         numerator: 100,
         denominator: kind::fractional_percent::DenominatorType::Hundred as i32,
     }
 }
 
-pub fn runtime_share(share: kind::FractionalPercent) -> Option<core::RuntimeFractionalPercent> {
+pub fn runtime_fraction(share: kind::FractionalPercent) -> Option<core::RuntimeFractionalPercent> {
     Some(core::RuntimeFractionalPercent {
         default_value: Some(share),
         ..core::RuntimeFractionalPercent::default()
@@ -200,11 +200,11 @@ pub fn wildcard_regex(text: &str) -> String {
 /// Builds a `:path` header matcher for a regular expression, ignoring the query string. If `matches` is false, the
 /// match is inverted.
 pub fn path_header(pattern: &str, matches: bool) -> route::HeaderMatcher {
-    let whole = StringMatch::Regex(format!(r"(?:{pattern})(?:\?.*)?"));
+    let with_query = StringMatch::Regex(format!(r"(?:{pattern})(?:\?.*)?"));
     route::HeaderMatcher {
         name: ":path".to_owned(),
         invert_match: !matches,
-        header_match_specifier: string_match(&whole)
+        header_match_specifier: string_match(&with_query)
             .map(route::header_matcher::HeaderMatchSpecifier::StringMatch),
         ..route::HeaderMatcher::default()
     }

@@ -22,13 +22,13 @@ impl<'a> ProviderService<'a> {
     pub fn of(view: &'a View, provider: &Provider) -> Option<ProviderService<'a>> {
         let (host, port) = provider.service()?;
         let root = &view.mesh.root_namespace;
-        let named = view.registry.for_host(host).iter();
-        // Unless MeshConfig names the provider's namespace, only the host's owner may supply the service.
-        let mut named = named.filter(|it| {
+        let candidates = view.registry.for_host(host).iter();
+        // Unless MeshConfig specifies the provider's namespace, only the host's owner may supply the service.
+        let mut candidates = candidates.filter(|it| {
             provider.namespace().is_some() || ownership::is_visible(view, it, root, Role::Router)
         });
         let service =
-            named.find(|it| provider.namespace().is_none_or(|only| it.namespace == only))?;
+            candidates.find(|it| provider.namespace().is_none_or(|only| it.namespace == only))?;
         service
             .port(port)
             .map(|_| ProviderService { service, port })

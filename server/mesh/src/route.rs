@@ -125,12 +125,12 @@ fn virtual_hosts(
         let plain = group.hosts.iter().map(|host| (host, vec![host.clone()]));
         let services = group.services.iter();
         let served = services.map(|(it, _)| (&it.host, domains_of(scope, it, workload)));
-        for (host, wanted) in plain.chain(served) {
+        for (host, candidates) in plain.chain(served) {
             if !names.insert(host.clone()) {
                 continue;
             }
-            let taken = domains.take(host, wanted);
-            if taken.is_empty() {
+            let claimed = domains.claim(host, candidates);
+            if claimed.is_empty() {
                 continue;
             }
             let mut metadata = None;
@@ -141,7 +141,7 @@ fn virtual_hosts(
                 name: format!("{host}:{port}"),
                 domains: match only {
                     Some(_) => vec!["*".to_owned()],
-                    None => taken,
+                    None => claimed,
                 },
                 routes: group.routes.clone(),
                 include_request_attempt_count: true,
@@ -312,8 +312,8 @@ fn domains_of(scope: &Scope, service: &Service, workload: &Workload) -> Vec<Stri
     }
     if service.is_headless() && service.origin == Origin::Kubernetes {
         // The pods of a StatefulSet are addressed as subdomains of the headless Service.
-        let below: Vec<String> = names.iter().map(|name| format!("*.{name}")).collect();
-        names.extend(below);
+        let subdomains: Vec<String> = names.iter().map(|name| format!("*.{name}")).collect();
+        names.extend(subdomains);
     }
     let addresses = service.addresses.iter().filter(|it| !it.contains('/'));
     names.extend(addresses.map(|address| match address.contains(':') {
@@ -325,26 +325,26 @@ fn domains_of(scope: &Scope, service: &Service, workload: &Workload) -> Vec<Stri
 
 /// Tracks the domains in use, because Envoy rejects a configuration in which two virtual hosts share a domain.
 struct Domains {
-    taken: BTreeSet<String>,
+    used: BTreeSet<String>,
     /// Fully qualified service names, which no other host may use as an alias.
-    full: BTreeSet<String>,
+    qualified_names: BTreeSet<String>,
 }
 
 impl Domains {
     fn new(groups: &[Group]) -> Domains {
         let services = groups.iter().flat_map(|group| &group.services);
         Domains {
-            taken: BTreeSet::new(),
-            full: services.map(|(service, _)| service.host.clone()).collect(),
+            used: BTreeSet::new(),
+            qualified_names: services.map(|(service, _)| service.host.clone()).collect(),
         }
     }
 
-    fn take(&mut self, host: &str, wanted: Vec<String>) -> Vec<String> {
-        let mut wanted = wanted;
-        wanted.retain(|name| {
-            (name == host || !self.full.contains(name)) && self.taken.insert(name.clone())
+    fn claim(&mut self, host: &str, candidates: Vec<String>) -> Vec<String> {
+        let mut candidates = candidates;
+        candidates.retain(|name| {
+            (name == host || !self.qualified_names.contains(name)) && self.used.insert(name.clone())
         });
-        wanted
+        candidates
     }
 }
 

@@ -22,7 +22,7 @@ pub struct Routing {
     pub created: Option<Timestamp>,
     /// Fully qualified, lowercase hosts.
     pub hosts: Vec<String>,
-    /// The gateways that it is bound to: `mesh` or `namespace/name`.
+    /// The gateways that the VirtualService is bound to: `mesh` or `namespace/name`.
     pub gateways: Vec<String>,
     pub visibility: Visibility,
     /// The spec, with fully qualified destinations and with delegates inlined.
@@ -192,22 +192,25 @@ fn delegated(
     root: &HttpRoute,
     delegate: &istio::Delegate,
 ) -> Vec<HttpRoute> {
-    let within = match delegate.namespace.as_str() {
+    let delegate_namespace = match delegate.namespace.as_str() {
         "" => namespace,
         other => other,
     };
-    let key = ObjectKey::new(within, delegate.name.clone());
+    let key = ObjectKey::new(delegate_namespace, delegate.name.clone());
     let Some(object) = view.virtual_services.get(&key) else {
         return Vec::new();
     };
-    let visibility = Visibility::read(object.spec.export_to.iter().map(String::as_str), within);
+    let visibility = Visibility::read(
+        object.spec.export_to.iter().map(String::as_str),
+        delegate_namespace,
+    );
     if !object.spec.hosts.is_empty() || !visibility.includes(namespace) {
         return Vec::new();
     }
     let mut routes = Vec::new();
     for route in object.spec.http.iter().filter(|it| it.delegate.is_none()) {
         let mut merged = route.clone();
-        qualify_http_route(&mut merged, within);
+        qualify_http_route(&mut merged, delegate_namespace);
         let mut outer = root.r#match.clone();
         for matched in &mut outer {
             qualify_gateways(&mut matched.gateways, namespace);

@@ -35,8 +35,8 @@ impl Rule {
     /// Returns the effective traffic policy for a port of a subset, or of the whole service.
     pub fn policy(&self, port: u32, subset: Option<&Subset>) -> TrafficPolicy {
         let mut policy = port_policy(self.policy.as_ref(), port);
-        if let Some(own) = subset.and_then(|subset| subset.traffic_policy.as_ref()) {
-            overlay(&mut policy, own, port);
+        if let Some(specific) = subset.and_then(|subset| subset.traffic_policy.as_ref()) {
+            overlay(&mut policy, specific, port);
         }
         policy
     }
@@ -46,8 +46,8 @@ impl Rule {
 /// TLS settings, without inheriting any of them.
 fn port_policy(policy: Option<&TrafficPolicy>, port: u32) -> TrafficPolicy {
     let mut policy = policy.cloned().unwrap_or_default();
-    if let Some(own) = port_settings(&policy, port).cloned() {
-        replace_port_settings(&mut policy, own);
+    if let Some(specific) = port_settings(&policy, port).cloned() {
+        replace_port_settings(&mut policy, specific);
     }
     policy.port_level_settings.clear();
     policy
@@ -58,18 +58,18 @@ fn port_settings(policy: &TrafficPolicy, port: u32) -> Option<&PortTrafficPolicy
     settings.find(|it| it.port.as_ref().is_some_and(|it| it.number == port))
 }
 
-fn replace_port_settings(policy: &mut TrafficPolicy, own: PortTrafficPolicy) {
-    policy.load_balancer = own.load_balancer;
-    policy.connection_pool = own.connection_pool;
-    policy.outlier_detection = own.outlier_detection;
-    policy.tls = own.tls;
+fn replace_port_settings(policy: &mut TrafficPolicy, specific: PortTrafficPolicy) {
+    policy.load_balancer = specific.load_balancer;
+    policy.connection_pool = specific.connection_pool;
+    policy.outlier_detection = specific.outlier_detection;
+    policy.tls = specific.tls;
 }
 
 /// Overrides the rule's policy with the settings of a subset.
 fn overlay(policy: &mut TrafficPolicy, subset: &TrafficPolicy, port: u32) {
-    fn or<T: Clone>(under: &mut Option<T>, over: &Option<T>) {
-        if over.is_some() {
-            under.clone_from(over);
+    fn or<T: Clone>(base: &mut Option<T>, replacement: &Option<T>) {
+        if replacement.is_some() {
+            base.clone_from(replacement);
         }
     }
     or(&mut policy.load_balancer, &subset.load_balancer);
@@ -79,8 +79,8 @@ fn overlay(policy: &mut TrafficPolicy, subset: &TrafficPolicy, port: u32) {
     or(&mut policy.tunnel, &subset.tunnel);
     or(&mut policy.proxy_protocol, &subset.proxy_protocol);
     or(&mut policy.retry_budget, &subset.retry_budget);
-    if let Some(own) = port_settings(subset, port).cloned() {
-        replace_port_settings(policy, own);
+    if let Some(specific) = port_settings(subset, port).cloned() {
+        replace_port_settings(policy, specific);
     }
 }
 
@@ -121,10 +121,10 @@ impl RuleIndex {
             uses_workload_selector |= !selector.is_empty();
             let key = ObjectKey::of(&object.metadata);
             let rules = merged.entry((namespace.clone(), host.clone())).or_default();
-            let same = rules
+            let mergeable = rules
                 .iter_mut()
                 .find(|rule| rule.selector == selector && rule.visibility == visibility);
-            match same {
+            match mergeable {
                 Some(rule) => {
                     rule.keys.push(key);
                     if rule.policy.is_none() {
@@ -139,7 +139,7 @@ impl RuleIndex {
                 None => {
                     let mut subsets: Vec<Subset> = Vec::new();
                     for subset in &object.spec.subsets {
-                        if subsets.iter().all(|known| known.name != subset.name) {
+                        if subsets.iter().all(|existing| existing.name != subset.name) {
                             subsets.push(subset.clone());
                         }
                     }

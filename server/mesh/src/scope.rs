@@ -20,8 +20,9 @@ use crate::service::{Resolution, Service};
 use crate::view::{View, selects};
 use crate::workload::{Role, Workload};
 
-/// Maximum number of cached results per scope. Clients can request routes by any name, and a mesh has fewer ports and
-/// auto-detected services than this. Further results are regenerated on each request.
+/// Maximum number of cached results per scope. The limit is needed because clients can request route configurations by
+/// any name. A real mesh needs fewer entries: one per port and per service with protocol detection. Further results are
+/// regenerated on each request.
 const MAX_CACHED_RESULTS: usize = 16_384;
 
 /// The properties of a workload that determine its scope.
@@ -33,8 +34,8 @@ pub struct ScopeKey {
     /// The workload's labels. Empty unless some configuration depends on labels.
     pub labels: BTreeMap<String, String>,
     pub families: IpFamilies,
-    /// True if the workload is a pod. Other clients describe themselves, so configuration generated for them is never
-    /// reused for pods.
+    /// True if the workload is a pod. The properties of other clients are self-reported, so configuration generated for
+    /// them is never reused for pods.
     pub is_pod: bool,
 }
 
@@ -134,7 +135,7 @@ impl Scope {
         &self,
         slot: CacheSlot,
         name: &str,
-        make: impl FnOnce() -> Vec<Resource>,
+        generate: impl FnOnce() -> Vec<Resource>,
     ) -> Vec<Resource> {
         let key = (slot, name.to_owned());
         let entries = |it: &Mutex<BTreeMap<_, Vec<Resource>>>| match it.lock() {
@@ -144,7 +145,7 @@ impl Scope {
         if let Some(resources) = entries(&self.generated) {
             return resources;
         }
-        let resources = make();
+        let resources = generate();
         if let Ok(mut entries) = self.generated.lock()
             && entries.len() < MAX_CACHED_RESULTS
         {
@@ -191,7 +192,7 @@ impl Scope {
     ) -> Scope {
         let sidecar = key.sidecar.as_ref().and_then(|it| view.sidecars.get(it));
         let namespace = workload.namespace.as_str();
-        let visible = Visible {
+        let visible = VisibleServices {
             view,
             namespace,
             role: key.role,
@@ -220,11 +221,11 @@ impl Scope {
                 }]
             }
             false => {
-                let narrow = |listener| narrowed(listener, visible, &visible_routings);
+                let narrow = |listener| sidecar_egress(listener, visible, &visible_routings);
                 let egress: Vec<Egress> = listeners.iter().map(narrow).collect();
                 for listener in &egress {
-                    let own = listener.services.iter();
-                    services.extend(own.map(|(host, service)| (host.clone(), service.clone())));
+                    let local = listener.services.iter();
+                    services.extend(local.map(|(host, service)| (host.clone(), service.clone())));
                     let destinations = listener.routings.iter().flat_map(|it| it.destinations());
                     for destination in destinations {
                         if let Some(service) = visible.get(&destination.host) {
@@ -235,8 +236,8 @@ impl Scope {
                 egress
             }
         };
-        // Always include the extension providers, regardless of the namespace's visibility or its own definitions of
-        // their hosts.
+        // Always include the services of extension providers, even if they are not visible in the namespace or the
+        // namespace defines the same hosts itself.
         let providers = view.mesh.extension_providers.iter();
         for provider in providers.filter_map(|it| ProviderService::of(view, it)) {
             services.insert(provider.service.host.clone(), provider.service.clone());
@@ -251,10 +252,10 @@ impl Scope {
             Some((host.clone(), rule.clone()))
         });
         let mut aliases: BTreeMap<String, Vec<Arc<Service>>> = BTreeMap::new();
-        let other_names = services
+        let alias_services = services
             .values()
             .filter(|it| it.resolution == Resolution::Alias);
-        for service in other_names {
+        for service in alias_services {
             let same = aliases.entry(service.external_name.clone()).or_default();
             same.push(service.clone());
         }
@@ -281,15 +282,15 @@ impl Scope {
     }
 }
 
-/// The services that are visible in a namespace, evaluated lazily because most Sidecars name only a few of them.
+/// The services that are visible in a namespace, evaluated lazily because most Sidecars list only a few of them.
 #[derive(Clone, Copy)]
-struct Visible<'a> {
+struct VisibleServices<'a> {
     view: &'a View,
     namespace: &'a str,
     role: Role,
 }
 
-impl<'a> Visible<'a> {
+impl<'a> VisibleServices<'a> {
     fn get(self, host: &str) -> Option<&'a Arc<Service>> {
         let registry = &self.view.registry;
         registry.visible_if(host, self.namespace, |it| self.is_permitted(it))
@@ -317,9 +318,9 @@ fn gateway_destinations(
     view: &View,
     routings: &RoutingIndex,
     workload: &Workload,
-    visible: Visible<'_>,
+    visible: VisibleServices<'_>,
 ) -> BTreeMap<String, Arc<Service>> {
-    let gateways = crate::gateway::selecting(view, workload).into_iter();
+    let gateways = crate::gateway::gateways_for_workload(view, workload).into_iter();
     let bound = gateways.flat_map(|gateway| {
         let name = ObjectKey::of(&gateway.metadata).to_string();
         routings.for_gateway(&name).iter()
@@ -351,7 +352,7 @@ pub fn sidecar_of<'a>(view: &'a View, workload: &Workload) -> Option<&'a Arc<ist
     if workload.role == Role::Router {
         return None;
     }
-    let of_namespace = |namespace: &str| {
+    let sidecars_in = |namespace: &str| {
         let mut found: Vec<_> = view
             .sidecars
             .values()
@@ -360,30 +361,31 @@ pub fn sidecar_of<'a>(view: &'a View, workload: &Workload) -> Option<&'a Arc<ist
         found.sort_by_key(|it| it.metadata.creation_timestamp.as_ref().map(|it| it.0));
         found
     };
-    let own = of_namespace(&workload.namespace);
-    let selects_it = |it: &&&Arc<istio::Sidecar>| {
+    let local = sidecars_in(&workload.namespace);
+    let selects_workload = |it: &&&Arc<istio::Sidecar>| {
         let selector = it.spec.workload_selector.as_ref();
         selector.is_some_and(|it| selects(&it.labels, &workload.labels))
     };
-    let for_all = |it: &&&Arc<istio::Sidecar>| it.spec.workload_selector.is_none();
-    own.iter()
-        .find(selects_it)
-        .or_else(|| own.iter().find(for_all))
+    let has_no_selector = |it: &&&Arc<istio::Sidecar>| it.spec.workload_selector.is_none();
+    local
+        .iter()
+        .find(selects_workload)
+        .or_else(|| local.iter().find(has_no_selector))
         .copied()
         .or_else(|| {
-            of_namespace(&view.mesh.root_namespace)
+            sidecars_in(&view.mesh.root_namespace)
                 .iter()
-                .find(for_all)
+                .find(has_no_selector)
                 .copied()
         })
 }
 
-fn narrowed(
+fn sidecar_egress(
     listener: &istio::EgressListener,
-    visible: Visible<'_>,
+    visible: VisibleServices<'_>,
     routings: &[Arc<Routing>],
 ) -> Egress {
-    let Visible {
+    let VisibleServices {
         view, namespace, ..
     } = visible;
     let patterns: Vec<(&str, String)> = listener
@@ -395,10 +397,10 @@ fn narrowed(
         .map(|(within, name)| (within, name.to_ascii_lowercase()))
         .collect();
     let within = |pattern: &str, of: &str| pattern == "*" || pattern == of;
-    let picks = |service: &Service| {
+    let is_selected = |service: &Service| {
         let mut patterns = patterns.iter();
-        patterns.any(|(space, name)| {
-            host::covers(name, &service.host) && within(space, &service.namespace)
+        patterns.any(|(namespace_pattern, name)| {
+            host::covers(name, &service.host) && within(namespace_pattern, &service.namespace)
         })
     };
     let mut services = BTreeMap::new();
@@ -407,7 +409,7 @@ fn narrowed(
         let candidates = view.registry.for_host(name).iter();
         let picked = [service].into_iter().chain(candidates);
         let mut picked = picked.filter(|it| {
-            it.visibility.includes(namespace) && picks(it) && visible.is_permitted(it)
+            it.visibility.includes(namespace) && is_selected(it) && visible.is_permitted(it)
         });
         if let Some(service) = picked.next() {
             services.insert(name.clone(), service.clone());
@@ -425,13 +427,13 @@ fn narrowed(
             }
         }
     }
-    let taken = routings.iter().filter(|routing| {
-        patterns.iter().any(|(space, name)| {
-            within(space, &routing.key.namespace)
+    let selected_routings = routings.iter().filter(|routing| {
+        patterns.iter().any(|(namespace_pattern, name)| {
+            within(namespace_pattern, &routing.key.namespace)
                 && routing.hosts.iter().any(|host| host::matches(name, host))
         })
     });
-    let routings = taken.cloned().collect();
+    let routings = selected_routings.cloned().collect();
     Egress {
         port: listener.port.as_ref().map(|port| EgressPort {
             number: port.number,

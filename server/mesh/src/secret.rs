@@ -132,16 +132,16 @@ fn client_credentials<'a>(scope: &'a Scope, workload: &Workload) -> BTreeSet<&'a
         if workload.role != Role::Router && rule.selector.is_empty() {
             continue;
         }
-        let of_subsets = rule
+        let subset_policies = rule
             .subsets
             .iter()
             .filter_map(|it| it.traffic_policy.as_ref());
-        for policy in rule.policy.iter().chain(of_subsets) {
-            let of_ports = policy
+        for policy in rule.policy.iter().chain(subset_policies) {
+            let port_settings = policy
                 .port_level_settings
                 .iter()
                 .filter_map(|it| it.tls.as_ref());
-            for settings in policy.tls.iter().chain(of_ports) {
+            for settings in policy.tls.iter().chain(port_settings) {
                 names.insert(settings.credential_name.as_str());
             }
         }
@@ -152,18 +152,18 @@ fn client_credentials<'a>(scope: &'a Scope, workload: &Workload) -> BTreeSet<&'a
 /// Returns the source Secret and the SDS secret for a resource name.
 fn find(view: &View, namespace: &str, name: &str, plain: &str) -> Option<(ObjectKey, tls::Secret)> {
     use tls::secret::Type;
-    let of = |name: &str| {
+    let lookup = |name: &str| {
         view.credentials
             .get_key_value(&ObjectKey::new(namespace, name))
     };
     let (key, content) = match plain.strip_suffix(CA_SECRET_SUFFIX) {
         Some(base) => {
-            let mut both = [plain, base].into_iter().filter_map(of);
+            let mut both = [plain, base].into_iter().filter_map(lookup);
             let (key, found) = both.find(|(_, it)| !it.ca_bundle.is_empty())?;
             (key, Type::ValidationContext(ca_bundle(found)))
         }
         None => {
-            let (key, found) = of(plain).filter(|(_, it)| !it.certificate.is_empty())?;
+            let (key, found) = lookup(plain).filter(|(_, it)| !it.certificate.is_empty())?;
             (key, Type::TlsCertificate(certificate(found)))
         }
     };

@@ -99,7 +99,7 @@ pub struct Service {
     pub namespace: String,
     pub name: String,
     pub origin: Origin,
-    /// The Service or ServiceEntry that defines it.
+    /// The Service or ServiceEntry that defines this service.
     pub source: ObjectKey,
     pub created: Option<Timestamp>,
     pub ports: Vec<Port>,

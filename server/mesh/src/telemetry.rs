@@ -48,11 +48,11 @@ pub fn is_workload_scoped(object: &Telemetry) -> bool {
 /// Returns the oldest Telemetry at each level, in the order mesh, namespace, workload.
 fn levels<'a>(view: &'a View, workload: &Workload) -> Vec<&'a TelemetrySpec> {
     let all = view.targeting(&view.telemetries, workload);
-    let (root, own) = (
+    let (root, namespace) = (
         view.mesh.root_namespace.as_str(),
         workload.namespace.as_str(),
     );
-    let found = [(root, false), (own, false), (own, true)]
+    let found = [(root, false), (namespace, false), (namespace, true)]
         .into_iter()
         .filter_map(|level| {
             let candidates = all
@@ -110,7 +110,7 @@ impl Settings {
 }
 
 /// Returns the effective access logs. A level that configures logging replaces the levels above it, and inherits their
-/// providers if it names none.
+/// providers if it lists none.
 fn logs(
     mesh: &MeshConfig,
     levels: &[&TelemetrySpec],
@@ -127,7 +127,7 @@ fn logs(
         );
     }
     for level in levels {
-        let mut own = BTreeMap::new();
+        let mut at_level = BTreeMap::new();
         for logging in level
             .access_logging
             .iter()
@@ -142,14 +142,14 @@ fn logs(
                 names.extend(chosen.keys());
             }
             let filter = logging.filter.as_ref().map(|it| it.expression.as_str());
-            own.extend(
+            at_level.extend(
                 names
                     .into_iter()
                     .map(|name| (name, (logging.disabled != Some(true), filter))),
             );
         }
-        if !own.is_empty() {
-            chosen = own;
+        if !at_level.is_empty() {
+            chosen = at_level;
         }
     }
     let logs = chosen.into_iter().filter_map(|(name, (is_on, filter))| {
@@ -164,10 +164,10 @@ fn logs(
 
 fn metrics(levels: &[&TelemetrySpec], class: ListenerClass) -> Vec<stats::MetricConfig> {
     let all = levels.iter().flat_map(|it| &it.metrics);
-    let ours = all.filter(|it| {
+    let built_in = all.filter(|it| {
         it.providers.is_empty() || it.providers.iter().any(|it| it.name == BUILT_IN_METRICS)
     });
-    let overrides: Vec<_> = ours
+    let overrides: Vec<_> = built_in
         .flat_map(|it| &it.overrides)
         .filter(|it| mode_applies(it.r#match.mode, class))
         .collect();

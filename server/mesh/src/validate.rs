@@ -33,8 +33,8 @@ const PLACEHOLDER_NAME: &str = "trial";
 /// mesh.
 const MAX_CACHED_DIGESTS: usize = 65_536;
 
-/// Digests of the resources that the parser has accepted. Parsing compiles regular expressions, and most generated
-/// resources have been generated before.
+/// Digests of the resources that the parser has accepted. The cache avoids parsing, which is slow because it compiles
+/// regular expressions. Most generated resources are identical to earlier ones.
 #[derive(Debug, Default)]
 pub struct ValidationCache(Mutex<BTreeSet<u64>>);
 

@@ -161,7 +161,7 @@ impl View {
             Change::Upsert(value) => (key_of(&value), Some(value)),
             Change::Delete(key) => (key, None),
         };
-        let affects_gateway = self.api.update_part(kind, &key, value.as_ref());
+        let affects_gateway = self.api.update_object(kind, &key, value.as_ref());
         let claimed_before = self.claims_hosts(kind, &key);
         let mut invalidation = match (kind.group(), kind.kind()) {
             ("", "Service") => self.update_service(&key, read(kind, &key, value)?),
@@ -210,7 +210,7 @@ impl View {
         value: Option<Value>,
     ) -> Result<Invalidation, MeshError> {
         const ROUTING: Types = Types::ROUTES.union(Types::LISTENERS);
-        const SENDING: Types = Types::CLUSTERS.union(Types::ENDPOINTS).union(Types::ROUTES);
+        const UPSTREAM: Types = Types::CLUSTERS.union(Types::ENDPOINTS).union(Types::ROUTES);
         let types = match kind.kind() {
             "VirtualService" => {
                 // A VirtualService affects listeners only if it has TCP or TLS routes.
@@ -220,20 +220,22 @@ impl View {
                 };
                 let before = affects_listeners(self);
                 let object = read(kind, key, value)?;
-                let changed = changed(&mut self.virtual_services, key, object);
+                let changed = store_object(&mut self.virtual_services, key, object);
                 changed.then(|| match before || affects_listeners(self) {
                     true => ROUTING,
                     false => Types::ROUTES,
                 })
             }
-            "DestinationRule" => changed(&mut self.destination_rules, key, read(kind, key, value)?)
-                .then_some(SENDING),
-            "Gateway" => changed(&mut self.gateways, key, read(kind, key, value)?)
+            "DestinationRule" => {
+                store_object(&mut self.destination_rules, key, read(kind, key, value)?)
+                    .then_some(UPSTREAM)
+            }
+            "Gateway" => store_object(&mut self.gateways, key, read(kind, key, value)?)
                 .then_some(ROUTING.union(Types::SECRETS)),
             "Sidecar" => {
-                changed(&mut self.sidecars, key, read(kind, key, value)?).then_some(Types::ALL)
+                store_object(&mut self.sidecars, key, read(kind, key, value)?).then_some(Types::ALL)
             }
-            "EnvoyFilter" => changed(&mut self.envoy_filters, key, read(kind, key, value)?)
+            "EnvoyFilter" => store_object(&mut self.envoy_filters, key, read(kind, key, value)?)
                 .then_some(ROUTING.union(Types::CLUSTERS)),
             "ServiceEntry" => {
                 let entry: Option<istio::ServiceEntry> = read(kind, key, value)?;
@@ -241,14 +243,15 @@ impl View {
                     .as_ref()
                     .map(Service::from_service_entry)
                     .unwrap_or_default();
-                // Its annotations determine who owns its hosts, so a change to them also counts.
-                let edited = changed(&mut self.service_entries, key, entry);
+                // A ServiceEntry's annotations determine who owns its hosts, so a change to them also invalidates the
+                // configuration.
+                let edited = store_object(&mut self.service_entries, key, entry);
                 let replaced = self.registry.replace(Origin::ServiceEntry, key, services);
                 (replaced || edited).then_some(Types::ALL)
             }
             "WorkloadEntry" => {
                 let before = self.workload_entries.get(key).cloned();
-                if !changed(&mut self.workload_entries, key, read(kind, key, value)?) {
+                if !store_object(&mut self.workload_entries, key, read(kind, key, value)?) {
                     return Ok(Invalidation::default());
                 }
                 let after = self.workload_entries.get(key).cloned();
@@ -271,16 +274,16 @@ impl View {
     }
 
     fn update_service(&mut self, key: &ObjectKey, service: Option<core::Service>) -> Invalidation {
-        let moved = self.update_ingress_addresses(key, service.as_ref());
-        let shared = self.update_service_owner(key, service.as_ref());
+        let addresses_changed = self.update_ingress_addresses(key, service.as_ref());
+        let sharing_changed = self.update_service_owner(key, service.as_ref());
         let services = service.as_ref().and_then(Service::from_kubernetes);
         let changed =
             self.registry
                 .replace(Origin::Kubernetes, key, services.into_iter().collect());
-        let changed = changed || shared;
+        let changed = changed || sharing_changed;
         Invalidation {
             types: if changed { Types::ALL } else { Types::NONE },
-            conditions: changed || moved,
+            conditions: changed || addresses_changed,
             ..Invalidation::default()
         }
     }
@@ -388,7 +391,7 @@ impl View {
             Some(after) => drop(self.localities.insert(key.name.clone(), after)),
             None => drop(self.localities.remove(&key.name)),
         }
-        // The node's locality changed, and with it the endpoint priorities of the proxies on it.
+        // The node's locality changed, which changes the endpoint priorities of the proxies on that node.
         let pods_on_node = self.pods.iter().filter(|(_, pod)| pod.node == key.name);
         Invalidation {
             types: Types::ENDPOINTS,
@@ -422,10 +425,10 @@ impl View {
                 ca_bundle: ca_bundle.unwrap_or_default(),
             })
         });
-        let had = self.certificate(key).is_some();
-        let changed = changed(&mut self.credentials, key, credential);
+        let had_certificate = self.certificate(key).is_some();
+        let changed = store_object(&mut self.credentials, key, credential);
         // An Ingress serves TLS only while its certificate exists.
-        let affects_listeners = (had != self.certificate(key).is_some()
+        let affects_listeners = (had_certificate != self.certificate(key).is_some()
             && self.is_ingress_secret(key))
             || self.api.references_secret(key);
         Invalidation {
@@ -499,7 +502,7 @@ impl View {
         labels: &BTreeMap<String, String>,
         invalidation: &mut Invalidation,
     ) {
-        for service in self.registry.selecting(namespace, labels) {
+        for service in self.registry.services_selecting(namespace, labels) {
             invalidate_endpoints(service, invalidation);
         }
     }
@@ -584,7 +587,7 @@ impl<S: Default + PartialEq, T: Default + PartialEq> ConfigEq for istio::Object<
 }
 
 /// Inserts, replaces or removes an object. Returns true if the change is relevant to configuration.
-fn changed<T: ConfigEq>(objects: &mut Typed<T>, key: &ObjectKey, object: Option<T>) -> bool {
+fn store_object<T: ConfigEq>(objects: &mut Typed<T>, key: &ObjectKey, object: Option<T>) -> bool {
     match object {
         Some(object) => match objects.get_mut(key) {
             Some(existing) => {

@@ -65,8 +65,8 @@ impl Workload {
     pub fn from_node(node: &Node) -> Result<Workload, NodeIdError> {
         let id: NodeId = node.id.parse()?;
         let metadata = trireme_xds::node::metadata(node);
-        let or = |reported: String, otherwise: &str| match reported.is_empty() {
-            true => otherwise.to_owned(),
+        let or = |reported: String, default: &str| match reported.is_empty() {
+            true => default.to_owned(),
             false => reported,
         };
         let locality = node.locality.as_ref().map(|it| Locality {

@@ -239,19 +239,19 @@ fn condition_is_written_once_and_cleared_when_fixed() {
 
     let ghost = documents("kind: Service\nmetadata: {name: ghost}\nspec: {clusterIP: 10.96.9.9, selector: {app: ghost}, ports: [{name: http, port: 9080}]}").remove(0);
     apply(&mut mesh, &ghost);
-    let healed = pending_updates(&mesh, later);
-    assert_eq!(healed.len(), 1);
-    assert_eq!(healed[0].warnings, []);
-    assert_eq!(healed[0].status["conditions"][0]["status"], "True");
+    let resolved = pending_updates(&mesh, later);
+    assert_eq!(resolved.len(), 1);
+    assert_eq!(resolved[0].warnings, []);
+    assert_eq!(resolved[0].status["conditions"][0]["status"], "True");
     assert_eq!(
-        healed[0].status["conditions"][0]["lastTransitionTime"],
+        resolved[0].status["conditions"][0]["lastTransitionTime"],
         "2026-02-02T00:00:00Z"
     );
-    object["status"] = healed[0].status.clone();
+    object["status"] = resolved[0].status.clone();
     apply(&mut mesh, &object);
     assert_eq!(pending_updates(&mesh, later), []);
     assert!(
-        healed[0]
+        resolved[0]
             .status
             .get("validationMessages")
             .is_none_or(|it| *it == json!([]))
@@ -287,11 +287,11 @@ fn ingress_status_reports_gateway_addresses() {
     ingress["status"] = status;
     assert!(apply(&mut mesh, &ingress).is_empty());
     assert!(plan(&mesh, now).is_empty());
-    let theirs = documents(
+    let other_class = documents(
         "kind: IngressClass\nmetadata: {name: theirs}\nspec: {controller: example.com/a}",
     )
     .remove(0);
-    apply(&mut mesh, &theirs);
+    apply(&mut mesh, &other_class);
     ingress["spec"]["ingressClassName"] = "theirs".into();
     ingress["status"] = json!({});
     apply(&mut mesh, &ingress);

@@ -1,5 +1,5 @@
-//! Checks that stock Envoy accepts the configuration generated for every golden file. Runs only if the `ENVOY`
-//! environment variable names the Envoy binary.
+//! Checks that stock Envoy accepts the configuration generated for every golden file. The Envoy binary comes from the
+//! `ENVOY` environment variable or from `scripts/peers.sh`. The test is skipped if it is missing.
 
 mod support;
 
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use prost::Message;
-use support::{everything, mesh, workload};
+use support::{all_resources, mesh, workload};
 use trireme_mesh::{Kind, Mesh, Role, Workload};
 use trireme_xds::pb::envoy::config::bootstrap::v3::{Bootstrap, bootstrap};
 use trireme_xds::pb::envoy::config::cluster::v3::{Cluster, cluster};
@@ -21,7 +21,7 @@ use trireme_xds::{pack, unpack};
 fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
     let (mut listeners, mut clusters, mut routes, mut loads) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    for (kind, resource) in everything(mesh, client) {
+    for (kind, resource) in all_resources(mesh, client) {
         match kind {
             Kind::Listener => {
                 listeners.push(unpack::<Listener>(&resource.body).expect("valid listener"))
@@ -150,7 +150,7 @@ fn envoy_accepts_golden_configuration() {
             }
         }
     }
-    std::fs::remove_dir_all(&scratch).expect("removed");
+    std::fs::remove_dir_all(&scratch).expect("failed to remove the scratch directory");
     println!("Envoy validated {validated} configurations");
     assert!(validated > 20);
     assert!(rejections.is_empty(), "{}", rejections.join("\n"));

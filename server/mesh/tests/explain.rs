@@ -66,7 +66,7 @@ fn request(host: &str, port: u32, path: &str, headers: &[(&str, &str)]) -> Reque
         head,
         host: host.to_owned(),
         port,
-        draw: 80,
+        random_value: 80,
         now_seconds: 0,
     }
 }
@@ -111,7 +111,7 @@ fn explanations_name_every_step_and_object() {
     }
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/explain.txt");
     if std::env::var("MESH_GOLDEN").is_ok_and(|it| it == "write") {
-        std::fs::write(&path, &got).expect("written");
+        std::fs::write(&path, &got).expect("failed to write the golden file");
         return;
     }
     let want = std::fs::read_to_string(&path).unwrap_or_default();
@@ -123,7 +123,9 @@ fn client_without_sidecar_bypasses_routing_rules() {
     let mesh = mesh(&format!("{BASE}\n---\n{OBJECTS}"));
     let pods = &mesh.view().pods;
     let (key, _) = pods.iter().next().expect("at least one pod");
-    let workload = mesh.workload_of_pod(key).expect("known");
+    let workload = mesh
+        .workload_of_pod(key)
+        .expect("the pod should have a workload");
     let explain = |host: &str, port| route(&mesh, &workload, &request(host, port, "/gone", &[]));
     let output = explain("reviews", 9080).to_string();
     assert!(output.contains("has no sidecar"), "{output}");

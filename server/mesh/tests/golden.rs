@@ -7,7 +7,7 @@ mod support;
 use std::path::Path;
 
 use serde_json::json;
-use support::{everything, mesh, render::render, workload};
+use support::{all_resources, mesh, render::render, workload};
 use trireme_mesh::{Kind, Mesh};
 use trireme_xds::pb::envoy::config::cluster::v3::Cluster;
 use trireme_xds::pb::envoy::config::core::v3::address::Address;
@@ -33,8 +33,8 @@ fn render_case(text: &str, yaml: &str) -> String {
                 other => panic!("unknown resource type {other}"),
             };
             let mut found = false;
-            for (of, resource) in everything(&mesh, &client) {
-                if of == kind
+            for (resource_kind, resource) in all_resources(&mesh, &client) {
+                if resource_kind == kind
                     && (resource.name == part
                         || (part.len() > 5 && resource.name.contains(part))
                         || part.is_empty())
@@ -70,7 +70,7 @@ fn generated_config_matches_golden_files() {
         let got = render_case(&text, &format!("{base}\n---\n{text}"));
         let expected = path.with_extension("txt");
         if write {
-            std::fs::write(&expected, &got).expect("written");
+            std::fs::write(&expected, &got).expect("failed to write the golden file");
             continue;
         }
         let want = std::fs::read_to_string(&expected).unwrap_or_default();
@@ -132,7 +132,7 @@ fn base() -> String {
 fn ipv4_proxies_receive_no_ipv6_config() {
     let mut mesh = mesh(&base());
     let resources = |mesh: &Mesh| {
-        let all = everything(mesh, &workload("sidecar default")).into_iter();
+        let all = all_resources(mesh, &workload("sidecar default")).into_iter();
         all.map(|(_, resource)| resource.body).collect::<Vec<_>>()
     };
     let before = resources(&mesh);
@@ -148,7 +148,7 @@ fn proxy_uses_its_pods_ip_families() {
         "metadata": {"name": "both", "namespace": "default"},
         "spec": {"clusterIPs": ["10.96.7.7", "fd43::77"], "ports": [{"name": "tcp", "port": 71}]}});
     support::apply(&mut mesh, &both);
-    for (own, listeners, any, endpoint, sources) in [
+    for (pod_ips, listeners, any, endpoint, sources) in [
         (
             &["10.42.9.9"][..],
             [true, false, false],
@@ -173,12 +173,12 @@ fn proxy_uses_its_pods_ip_families() {
         (&["fd42::99"], [false, true, true], &["::"], true, &["::6"]),
     ] {
         let mut client = workload("sidecar default");
-        own[0].clone_into(&mut client.address);
-        let all: Vec<_> = own.iter().map(|ip| json!({"ip": ip})).collect();
+        pod_ips[0].clone_into(&mut client.address);
+        let all: Vec<_> = pod_ips.iter().map(|ip| json!({"ip": ip})).collect();
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": client.name, "namespace": "default"},
-            "status": {"podIP": own[0], "podIPs": all}});
+            "status": {"podIP": pod_ips[0], "podIPs": all}});
         support::apply(&mut mesh, &pod);
-        let resources = everything(&mesh, &client);
+        let resources = all_resources(&mesh, &client);
         let find = |kind: Kind, name: &str| {
             let found = resources
                 .iter()
@@ -189,7 +189,7 @@ fn proxy_uses_its_pods_ip_families() {
         assert_eq!(
             names.map(|name| find(Kind::Listener, name).is_some()),
             listeners,
-            "{own:?}"
+            "{pod_ips:?}"
         );
 
         let listener: Listener = unpack(find(Kind::Listener, "virtualInbound").unwrap()).unwrap();
@@ -216,7 +216,7 @@ fn proxy_uses_its_pods_ip_families() {
 
         let reviews = "outbound|9080||reviews.default.svc.cluster.local";
         let endpoints = String::from_utf8_lossy(&find(Kind::Endpoint, reviews).unwrap().value);
-        assert_eq!(endpoints.contains("fd42::1"), endpoint, "{own:?}");
-        assert_eq!(endpoints.contains("10.42."), !endpoint, "{own:?}");
+        assert_eq!(endpoints.contains("fd42::1"), endpoint, "{pod_ips:?}");
+        assert_eq!(endpoints.contains("10.42."), !endpoint, "{pod_ips:?}");
     }
 }

@@ -74,11 +74,11 @@ fn inbound(mesh: &Mesh) -> (Vec<FilterChain>, bool) {
         Kind::Listener,
         &Subscription::All,
     );
-    let own = all
+    let listener_resource = all
         .iter()
         .find(|it| it.name == "virtualInbound")
         .expect("virtualInbound should exist");
-    match parse::resource(&own.body).expect("the proxy should accept the listener") {
+    match parse::resource(&listener_resource.body).expect("the proxy should accept the listener") {
         Parsed::Listener(listener) => (
             listener.filter_chains.clone(),
             listener.default_filter_chain.is_some(),
@@ -98,7 +98,7 @@ spec: {mtls: {mode: STRICT}}";
         Filter::Http(_) => true,
         Filter::Close => false,
     };
-    let open = |chains: &[FilterChain]| {
+    let plaintext_chains = |chains: &[FilterChain]| {
         let plain = chains
             .iter()
             .filter(|it| it.tls.is_none() && reaches_app(it));
@@ -106,13 +106,13 @@ spec: {mtls: {mode: STRICT}}";
     };
     let mut mesh = mesh(&format!("{BASE}\n---\n{CA_SECRET}"));
     let (chains, rest) = inbound(&mesh);
-    assert!(open(&chains) > 0 && rest);
+    assert!(plaintext_chains(&chains) > 0 && rest);
     assert!(chains.iter().any(|it| it.tls.is_some()));
     for object in documents(strict) {
         apply(&mut mesh, &object);
     }
     let (chains, rest) = inbound(&mesh);
-    assert_eq!((open(&chains), rest), (0, false), "{chains:#?}");
+    assert_eq!((plaintext_chains(&chains), rest), (0, false), "{chains:#?}");
     let secured = chains.iter().filter_map(|it| it.tls.as_ref());
     for tls in secured {
         assert!(tls.require_client_certificate);
@@ -161,7 +161,7 @@ fn plug_in_ca_is_trusted_before_it_signs() {
 #[test]
 fn deleted_pod_is_dropped_despite_stale_slice() {
     let mut mesh = mesh(&format!("{BASE}\n---{CA_SECRET}"));
-    let is_named = |mesh: &Mesh| {
+    let has_endpoint = |mesh: &Mesh| {
         let all = mesh.generate(
             &workload("sidecar default"),
             Kind::Endpoint,
@@ -170,12 +170,12 @@ fn deleted_pod_is_dropped_despite_stale_slice() {
         all.iter()
             .any(|it| String::from_utf8_lossy(&it.body.value).contains("10.42.1.11"))
     };
-    assert!(is_named(&mesh));
+    assert!(has_endpoint(&mesh));
     support::delete(
         &mut mesh,
         &documents("kind: Pod\nmetadata: {name: reviews-v1-0}")[0],
     );
-    assert!(!is_named(&mesh));
+    assert!(!has_endpoint(&mesh));
 }
 
 #[test]

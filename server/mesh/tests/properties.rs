@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use support::{apply, delete, everything, workload};
+use support::{all_resources, apply, delete, workload};
 use trireme_mesh::{Kind, Mesh, Workload};
 use trireme_xds::pb::envoy::config::cluster::v3::Cluster;
 use trireme_xds::pb::envoy::config::listener::v3::{Listener, filter::ConfigType};
@@ -29,12 +29,12 @@ fn service(name: &str, namespace: &str, age: u32, variant: u32) -> Value {
         2 => json!([{"name": "tcp", "port": 5432}, {"name": "http-x", "port": 80}]),
         _ => json!([{"name": "tls", "port": 443}, {"name": "auto", "port": 80}]),
     };
-    let place = NAMES.iter().position(|it| *it == name).unwrap_or(0) as u32
+    let path_rule = NAMES.iter().position(|it| *it == name).unwrap_or(0) as u32
         + if namespace == "other" { 10 } else { 0 };
     let address = if variant % 5 == 4 {
         "None".to_owned()
     } else {
-        format!("10.96.0.{}", place + 1)
+        format!("10.96.0.{}", path_rule + 1)
     };
     json!({"kind": "Service", "apiVersion": "v1", "metadata": metadata(name, namespace, age), "spec": {"clusterIP": address, "selector": {"app": name}, "ports": ports}})
 }
@@ -84,7 +84,7 @@ fn virtual_service(
     json!({"kind": "VirtualService", "metadata": metadata(name, namespace, age), "spec": {"hosts": hosts, "http": http}})
 }
 
-fn destination_rule(name: &str, namespace: &str, age: u32, of: &str, variant: u32) -> Value {
+fn destination_rule(name: &str, namespace: &str, age: u32, host_name: &str, variant: u32) -> Value {
     let subsets: Vec<Value> = VERSIONS
         .iter()
         .take(1 + variant as usize % 2)
@@ -95,22 +95,22 @@ fn destination_rule(name: &str, namespace: &str, age: u32, of: &str, variant: u3
         1 => json!({"loadBalancer": {"consistentHash": {"httpHeaderName": "x"}}}),
         _ => json!({"connectionPool": {"tcp": {"maxConnections": 3}}}),
     };
-    json!({"kind": "DestinationRule", "metadata": metadata(name, namespace, age), "spec": {"host": of, "subsets": subsets, "trafficPolicy": policy}})
+    json!({"kind": "DestinationRule", "metadata": metadata(name, namespace, age), "spec": {"host": host_name, "subsets": subsets, "trafficPolicy": policy}})
 }
 
 fn ingress(name: &str, namespace: &str, age: u32) -> Value {
-    let place = |path: &str, how: &str| {
+    let path_rule = |path: &str, path_type: &str| {
         let service = json!({"name": name, "port": {"number": 80}});
-        json!({"path": path, "pathType": how, "backend": {"service": service}})
+        json!({"path": path, "pathType": path_type, "backend": {"service": service}})
     };
     let host = ["edge.example.com", "*.example.com", ""][age as usize % 3];
     let target = ["/", "/$1", "/$2\\"][age as usize / 3 % 3];
     let mut metadata = metadata(name, namespace, age);
     metadata["annotations"] = json!({"nginx.ingress.kubernetes.io/rewrite-target": target});
     let paths = [
-        place("/", "Exact"),
-        place("/a", "Prefix"),
-        place("/a(.*)", "ImplementationSpecific"),
+        path_rule("/", "Exact"),
+        path_rule("/a", "Prefix"),
+        path_rule("/a(.*)", "ImplementationSpecific"),
     ];
     json!({"kind": "Ingress", "metadata": metadata, "spec": {"ingressClassName": "c", "tls": [{"secretName": "s"}], "rules": [{"host": host, "http": {"paths": paths}}]}})
 }
@@ -202,7 +202,7 @@ fn identity(object: &Value) -> (String, String, String) {
 fn state(mesh: &Mesh) -> Vec<(Kind, String, u64)> {
     let all = workloads()
         .into_iter()
-        .flat_map(|client| everything(mesh, &client));
+        .flat_map(|client| all_resources(mesh, &client));
     all.map(|(kind, it)| (kind, it.name, it.version)).collect()
 }
 
@@ -254,9 +254,9 @@ fn check(mesh: &Mesh, objects: &BTreeMap<(String, String, String), Value>) {
         let mut clusters = BTreeSet::new();
         let mut discovered = BTreeSet::new();
         let mut endpoints = BTreeSet::new();
-        let mut wanted = BTreeSet::new();
+        let mut referenced_routes = BTreeSet::new();
         let mut routes = BTreeMap::new();
-        for (kind, resource) in everything(mesh, &client) {
+        for (kind, resource) in all_resources(mesh, &client) {
             if let Err(error) = parse::resource(&resource.body) {
                 panic!("{client:?} would reject {kind} {}: {error}", resource.name);
             }
@@ -287,7 +287,7 @@ fn check(mesh: &Mesh, objects: &BTreeMap<(String, String, String), Value>) {
                         if let Some(hcm::http_connection_manager::RouteSpecifier::Rds(rds)) =
                             manager.route_specifier
                         {
-                            wanted.insert(rds.route_config_name);
+                            referenced_routes.insert(rds.route_config_name);
                         }
                     }
                 }
@@ -305,7 +305,7 @@ fn check(mesh: &Mesh, objects: &BTreeMap<(String, String, String), Value>) {
                 "{client:?}: cluster {name} has no EDS resource"
             );
         }
-        for name in &wanted {
+        for name in &referenced_routes {
             assert!(
                 routes.contains_key(name),
                 "{client:?}: route configuration {name} is missing"
@@ -371,13 +371,13 @@ proptest! {
     fn invalidation_covers_every_change(changes in proptest::collection::vec(object(), 2..25)) {
         let mut mesh = Mesh::new();
         for object in &changes {
-            let before: Vec<_> = workloads().iter().map(|who| everything(&mesh, who)).collect();
+            let before: Vec<_> = workloads().iter().map(|who| all_resources(&mesh, who)).collect();
             let sights: Vec<_> = workloads().iter().map(|who| mesh.scope(who).version).collect();
             let stale = apply(&mut mesh, object);
             for ((who, before), sight) in workloads().iter().zip(before).zip(sights) {
                 let affected = mesh.affected(&stale, who, sight);
                 let known: BTreeMap<_, _> = before.into_iter().map(|(kind, it)| ((kind, it.name), it.version)).collect();
-                for (kind, resource) in everything(&mesh, who) {
+                for (kind, resource) in all_resources(&mesh, who) {
                     let same = known.get(&(kind, resource.name.clone())) == Some(&resource.version);
                     let told = affected.types.contains(trireme_mesh::Types::of(kind))
                         || (kind == Kind::Endpoint && affected.endpoints.contains(&resource.name));

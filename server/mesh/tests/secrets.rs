@@ -29,9 +29,9 @@ metadata: {name: a-cert, namespace: default}
 type: kubernetes.io/tls
 data: {tls.crt: QQ==, tls.key: Qg==}";
 
-fn names(description: &str, wanted: &Subscription) -> Vec<String> {
+fn names(description: &str, subscription: &Subscription) -> Vec<String> {
     let mesh = mesh(OBJECTS);
-    let generated = mesh.generate(&workload(description), Kind::Secret, wanted);
+    let generated = mesh.generate(&workload(description), Kind::Secret, subscription);
     for one in &generated {
         assert!(parse::resource(&one.body).is_ok());
     }
@@ -71,7 +71,12 @@ spec: {tls: [{secretName: a-cert}], defaultBackend: {service: {name: a, port: {n
     secret["data"]["tls.crt"] = "Qw==".into();
     let renewed = apply(&mut mesh, &secret);
     assert_eq!(renewed.types, Types::SECRETS);
-    assert_ne!(certificate(&mesh).expect("another").version, first.version);
+    assert_ne!(
+        certificate(&mesh)
+            .expect("the gateway should receive the new certificate")
+            .version,
+        first.version
+    );
     // The listener must be updated too, because one that waits for a missing certificate serves no traffic.
     let deleted = delete(&mut mesh, &secret);
     assert!(deleted.types.contains(Types::LISTENERS));

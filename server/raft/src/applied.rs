@@ -12,7 +12,7 @@ use crate::read_cache::ReadCache;
 
 /// Size limit of the in-memory event buffer. A watcher that is further behind reads from the store.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
-/// Limit on the number of buffered revisions, because small events use more memory than their size suggests.
+/// Limit on the number of buffered revisions, because small events use more memory than their payload size suggests.
 const MAX_BUFFERED_REVISIONS: usize = 8192;
 
 /// Position of the state machine in the log and in the revision history.
@@ -90,7 +90,7 @@ struct EventBuffer {
 pub enum BufferPoll {
     /// The matching revisions. The list is complete up to revision `through`.
     Ready {
-        happened: Vec<Arc<RevisionEvents>>,
+        revisions: Vec<Arc<RevisionEvents>>,
         through: Revision,
     },
     /// The events that the watcher needs have been evicted from the buffer.
@@ -220,7 +220,7 @@ impl Applied {
         if after >= newest || first_match == u64::MAX {
             // A watcher may start at a revision that this replica has not reached yet.
             return BufferPoll::Ready {
-                happened: Vec::new(),
+                revisions: Vec::new(),
                 through: after.max(newest),
             };
         }
@@ -246,14 +246,14 @@ impl Applied {
                     .first_match
                     .fetch_min(revision_events.revision, Ordering::AcqRel);
                 return BufferPoll::Ready {
-                    happened: found,
+                    revisions: found,
                     through: revision_events.revision - 1,
                 };
             }
             found.push(revision_events.clone());
         }
         BufferPoll::Ready {
-            happened: found,
+            revisions: found,
             through: newest,
         }
     }

@@ -9,10 +9,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-/// Capacity of the proposal queue; further callers wait to enqueue. It equals the number of proposals that openraft
-/// merges.
+/// Capacity of the proposal queue. When it is full, callers wait to enqueue. It equals the maximum number of proposals
+/// that openraft merges into one batch.
 pub const MAX_QUEUED: usize = 4096;
-/// Number of concurrent proposers from which more proposals are expected, so that a delay is worthwhile.
+/// Minimum number of concurrent proposers for a batch to be delayed. With fewer, further proposals are unlikely to
+/// arrive in time.
 const MIN_CONCURRENCY: usize = 4;
 /// A batch of this size is sent without further delay.
 const TARGET_BATCH_SIZE: usize = 32;
@@ -49,11 +50,11 @@ impl<T> Batcher<T> {
     pub async fn next(&mut self, in_flight: impl FnOnce() -> usize) -> Option<Vec<T>> {
         let mut batch = vec![self.queue.recv().await?];
         if self.concurrency >= MIN_CONCURRENCY && self.last_batch_at.elapsed() < CONCURRENCY_TTL {
-            let wanted = TARGET_BATCH_SIZE.min(self.concurrency);
+            let expected = TARGET_BATCH_SIZE.min(self.concurrency);
             let delay =
-                MAX_DELAY.min(DELAY_PER_PROPOSAL * u32::try_from(wanted).unwrap_or(u32::MAX));
+                MAX_DELAY.min(DELAY_PER_PROPOSAL * u32::try_from(expected).unwrap_or(u32::MAX));
             let fill = async {
-                while batch.len() < wanted
+                while batch.len() < expected
                     && self.queue.recv_many(&mut batch, TARGET_BATCH_SIZE).await > 0
                 {
                 }
@@ -95,9 +96,9 @@ mod tests {
         in_flight: usize,
     ) -> u128 {
         (0..count).for_each(|_| sender.try_send(()).unwrap());
-        let began = Instant::now();
+        let started = Instant::now();
         assert_eq!(batcher.next(|| in_flight).await.unwrap().len(), count);
-        began.elapsed().as_millis()
+        started.elapsed().as_millis()
     }
 
     #[tokio::test(start_paused = true)]
@@ -120,9 +121,9 @@ mod tests {
                 tokio::time::sleep(MILLI).await;
             }
         });
-        let began = Instant::now();
+        let started = Instant::now();
         assert_eq!(batcher.next(|| 0).await.unwrap().len(), 12);
-        assert_eq!(began.elapsed(), 2 * MILLI);
+        assert_eq!(started.elapsed(), 2 * MILLI);
     }
 
     #[tokio::test(start_paused = true)]
@@ -136,12 +137,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn drop_in_concurrency_delays_at_most_one_batch() {
-        for (concurrency, pause, wanted) in
+        for (concurrency, pause, expected) in
             [(8, MILLI, 4), (1000, MILLI, 10), (1000, CONCURRENCY_TTL, 0)]
         {
             let (sender, mut batcher) = after_batch(concurrency, 0).await;
             tokio::time::advance(pause).await;
-            assert_eq!(delay_ms(&sender, &mut batcher, 1, 0).await, wanted);
+            assert_eq!(delay_ms(&sender, &mut batcher, 1, 0).await, expected);
             assert_eq!(delay_ms(&sender, &mut batcher, 1, 0).await, 0);
         }
     }

@@ -77,21 +77,23 @@ struct PendingVersion {
     since: Instant,
 }
 
-/// Updates the pending version after a poll. `all` is the highest version that every member supports, or `None` if a
-/// member did not respond.
+/// Updates the pending version after a poll. `common_version` is the highest version that every member supports, or
+/// `None` if a member did not respond.
 fn update_pending(
     before: Option<PendingVersion>,
     current_version: ClusterVersion,
-    all: Option<ClusterVersion>,
+    common_version: Option<ClusterVersion>,
     now: Instant,
 ) -> Option<PendingVersion> {
-    let Some(all) = all else { return before };
+    let Some(common_version) = common_version else {
+        return before;
+    };
     match before {
-        Some(pending) if current_version < pending.version && pending.version <= all => {
+        Some(pending) if current_version < pending.version && pending.version <= common_version => {
             Some(pending)
         }
-        _ => (current_version < all).then_some(PendingVersion {
-            version: all,
+        _ => (current_version < common_version).then_some(PendingVersion {
+            version: common_version,
             since: now,
         }),
     }
@@ -156,12 +158,14 @@ impl Core {
         let others = members.iter().filter(|(id, _)| **id != self.id);
         let request = others.map(|(id, member)| self.describe_peer(*id, member, version));
         let responses = futures_util::future::join_all(request).await;
-        let own = self.timing.release.max_cluster_version();
-        responses.into_iter().try_fold(own, |least, response| {
-            response
-                .ok()
-                .map(|response| least.min(response.greatest_level))
-        })
+        let local_max = self.timing.release.max_cluster_version();
+        responses
+            .into_iter()
+            .try_fold(local_max, |lowest, response| {
+                response
+                    .ok()
+                    .map(|response| lowest.min(response.greatest_level))
+            })
     }
 
     /// Waits until all entries that earlier leaders may have committed are applied, then returns this leader's term.
@@ -192,8 +196,13 @@ impl Core {
                 }
                 continue;
             }
-            let all = self.max_common_version(FIRST_CLUSTER_VERSION).await;
-            pending = update_pending(pending, self.cluster_version(), all, Instant::now());
+            let common_version = self.max_common_version(FIRST_CLUSTER_VERSION).await;
+            pending = update_pending(
+                pending,
+                self.cluster_version(),
+                common_version,
+                Instant::now(),
+            );
             self.publish_finalization(pending, wait);
             if let Some(PendingVersion { version, since }) = pending
                 && since.elapsed() >= wait
@@ -235,13 +244,13 @@ impl Core {
         if self.cluster_version() >= version {
             return;
         }
-        // Poll first without preparing, so that no store is closed to older releases if finalization is already known
-        // to fail.
+        // Poll once without marking the stores, so that no store becomes unreadable by older releases if finalization
+        // would fail anyway.
         for ready_for in [FIRST_CLUSTER_VERSION, version] {
             if self
                 .max_common_version(ready_for)
                 .await
-                .is_none_or(|all| all < version)
+                .is_none_or(|common_version| common_version < version)
             {
                 return;
             }
@@ -250,14 +259,14 @@ impl Core {
         let command = Proposal::encode(&Command::FinalizeVersion { version });
         let proposed = self.raft.write(command).with_leader(term);
         // Wait for the outcome while holding the lock, so that no server is added in the meantime.
-        let raised = match proposed.responder(responder).await {
+        let outcome = match proposed.responder(responder).await {
             Ok(()) => written.await,
             Err(fatal) => {
                 tracing::debug!(%fatal, "failed to propose the new cluster version");
                 return;
             }
         };
-        match raised {
+        match outcome {
             Ok(Ok(_)) => tracing::info!(version, "finalized cluster version"),
             Ok(Err(error)) => {
                 tracing::warn!(version, error = %describe::write(&error), "failed to finalize cluster version")
@@ -335,7 +344,7 @@ impl Core {
             ));
         }
         match &self.cluster {
-            Some(ours) if !cluster.is_empty() && *ours != cluster => {
+            Some(local_cluster) if !cluster.is_empty() && *local_cluster != cluster => {
                 Err(format!("server {member} belongs to another cluster"))
             }
             _ => Ok(()),

@@ -26,7 +26,7 @@ use bytes::Bytes;
 
 /// Error returned when bytes cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum DecodeError {
     #[error("unexpected end of input")]
     Short,
     #[error("varint overflows 64 bits")]
@@ -39,8 +39,8 @@ pub enum Malformed {
     Voter,
 }
 
-impl From<Malformed> for io::Error {
-    fn from(malformed: Malformed) -> io::Error {
+impl From<DecodeError> for io::Error {
+    fn from(malformed: DecodeError) -> io::Error {
         io::Error::new(io::ErrorKind::InvalidData, malformed)
     }
 }
@@ -50,7 +50,7 @@ pub trait Codec: Sized {
     /// Returns a close upper bound on the number of bytes that [`put`](Self::put) writes.
     fn size_hint(&self) -> usize;
     fn put(&self, out: &mut Vec<u8>);
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed>;
+    fn take(from: &mut &[u8]) -> Result<Self, DecodeError>;
 }
 
 pub fn encode<T: Codec>(value: &T) -> Bytes {
@@ -60,7 +60,7 @@ pub fn encode<T: Codec>(value: &T) -> Bytes {
 }
 
 /// Decodes the frozen part of a value, and ignores any trailing fields that a later release has added.
-pub fn decode<T: Codec>(mut bytes: &[u8]) -> Result<T, Malformed> {
+pub fn decode<T: Codec>(mut bytes: &[u8]) -> Result<T, DecodeError> {
     T::take(&mut bytes)
 }
 
@@ -73,18 +73,18 @@ impl Codec for u64 {
     }
 
     fn put(&self, out: &mut Vec<u8>) {
-        let mut left = *self;
-        while left >= 0x80 {
-            out.push(left as u8 | 0x80);
-            left >>= 7;
+        let mut remaining = *self;
+        while remaining >= 0x80 {
+            out.push(remaining as u8 | 0x80);
+            remaining >>= 7;
         }
-        out.push(left as u8);
+        out.push(remaining as u8);
     }
 
-    fn take(from: &mut &[u8]) -> Result<u64, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<u64, DecodeError> {
         let mut number = 0;
         for at in 0..MAX_VARINT_BYTES {
-            let (&byte, rest) = from.split_first().ok_or(Malformed::Short)?;
+            let (&byte, rest) = from.split_first().ok_or(DecodeError::Short)?;
             *from = rest;
             let bits = u64::from(byte & 0x7F);
             if at == MAX_VARINT_BYTES - 1 && byte > 1 {
@@ -95,7 +95,7 @@ impl Codec for u64 {
                 return Ok(number);
             }
         }
-        Err(Malformed::Number)
+        Err(DecodeError::Number)
     }
 }
 
@@ -108,19 +108,19 @@ impl Codec for bool {
         out.push(u8::from(*self));
     }
 
-    fn take(from: &mut &[u8]) -> Result<bool, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<bool, DecodeError> {
         match u64::take(from)? {
             0 => Ok(false),
             1 => Ok(true),
-            other => Err(Malformed::Kind(other)),
+            other => Err(DecodeError::Kind(other)),
         }
     }
 }
 
 /// Reads a length-prefixed byte slice.
-fn take_slice<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], Malformed> {
-    let length = usize::try_from(u64::take(from)?).map_err(|_| Malformed::Short)?;
-    let (slice, rest) = from.split_at_checked(length).ok_or(Malformed::Short)?;
+fn take_slice<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
+    let length = usize::try_from(u64::take(from)?).map_err(|_| DecodeError::Short)?;
+    let (slice, rest) = from.split_at_checked(length).ok_or(DecodeError::Short)?;
     *from = rest;
     Ok(slice)
 }
@@ -141,7 +141,7 @@ impl Codec for Bytes {
 
     /// Copies the bytes, because a shared slice would keep the whole message in memory for as long as any of its values
     /// is in use.
-    fn take(from: &mut &[u8]) -> Result<Bytes, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<Bytes, DecodeError> {
         take_slice(from).map(Bytes::copy_from_slice)
     }
 }
@@ -155,8 +155,8 @@ impl Codec for String {
         put_slice(self.as_bytes(), out);
     }
 
-    fn take(from: &mut &[u8]) -> Result<String, Malformed> {
-        let text = std::str::from_utf8(take_slice(from)?).map_err(|_| Malformed::Text)?;
+    fn take(from: &mut &[u8]) -> Result<String, DecodeError> {
+        let text = std::str::from_utf8(take_slice(from)?).map_err(|_| DecodeError::Text)?;
         Ok(text.to_owned())
     }
 }
@@ -168,7 +168,7 @@ impl Codec for () {
 
     fn put(&self, _out: &mut Vec<u8>) {}
 
-    fn take(_from: &mut &[u8]) -> Result<(), Malformed> {
+    fn take(_from: &mut &[u8]) -> Result<(), DecodeError> {
         Ok(())
     }
 }
@@ -185,7 +185,7 @@ impl<T: Codec> Codec for Option<T> {
         }
     }
 
-    fn take(from: &mut &[u8]) -> Result<Option<T>, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<Option<T>, DecodeError> {
         bool::take(from)?.then(|| T::take(from)).transpose()
     }
 }
@@ -206,7 +206,7 @@ impl<T: Codec, E: Codec> Codec for Result<T, E> {
         }
     }
 
-    fn take(from: &mut &[u8]) -> Result<Result<T, E>, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<Result<T, E>, DecodeError> {
         Ok(match bool::take(from)? {
             false => Ok(T::take(from)?),
             true => Err(E::take(from)?),
@@ -224,13 +224,13 @@ impl<T: Codec, U: Codec> Codec for (T, U) {
         self.1.put(out);
     }
 
-    fn take(from: &mut &[u8]) -> Result<(T, U), Malformed> {
+    fn take(from: &mut &[u8]) -> Result<(T, U), DecodeError> {
         Ok((T::take(from)?, U::take(from)?))
     }
 }
 
 /// Reads a length-prefixed list.
-fn take_list<T: Codec, L: FromIterator<T>>(from: &mut &[u8]) -> Result<L, Malformed> {
+fn take_list<T: Codec, L: FromIterator<T>>(from: &mut &[u8]) -> Result<L, DecodeError> {
     let length = u64::take(from)?;
     // The length is untrusted, so nothing is preallocated. An overstated length fails at the end of the input.
     (0..length).map(|_| T::take(from)).collect()
@@ -246,7 +246,7 @@ impl<T: Codec> Codec for Vec<T> {
         self.iter().for_each(|item| item.put(out));
     }
 
-    fn take(from: &mut &[u8]) -> Result<Vec<T>, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<Vec<T>, DecodeError> {
         take_list(from)
     }
 }
@@ -261,7 +261,7 @@ impl<T: Codec + Ord> Codec for BTreeSet<T> {
         self.iter().for_each(|item| item.put(out));
     }
 
-    fn take(from: &mut &[u8]) -> Result<BTreeSet<T>, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<BTreeSet<T>, DecodeError> {
         take_list(from)
     }
 }
@@ -283,7 +283,7 @@ impl<K: Codec + Ord, V: Codec> Codec for BTreeMap<K, V> {
         }
     }
 
-    fn take(from: &mut &[u8]) -> Result<BTreeMap<K, V>, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<BTreeMap<K, V>, DecodeError> {
         take_list::<(K, V), _>(from)
     }
 }
@@ -300,7 +300,7 @@ macro_rules! fields {
                 $(self.$field.put(out);)*
             }
 
-            fn take(from: &mut &[u8]) -> Result<Self, $crate::codec::Malformed> {
+            fn take(from: &mut &[u8]) -> Result<Self, $crate::codec::DecodeError> {
                 Ok($type { $($field: $crate::codec::Codec::take(from)?),* })
             }
         }
@@ -329,14 +329,14 @@ macro_rules! variants {
                 }
             }
 
-            fn take(from: &mut &[u8]) -> Result<Self, $crate::codec::Malformed> {
+            fn take(from: &mut &[u8]) -> Result<Self, $crate::codec::DecodeError> {
                 Ok(match u64::take(from)? {
                     $($number => {
                         $($(let $field = $crate::codec::Codec::take(from)?;)*)?
                         $($(let $item = $crate::codec::Codec::take(from)?;)*)?
                         $type::$variant $({ $($field),* })? $(( $($item),* ))?
                     })*
-                    other => return Err($crate::codec::Malformed::Kind(other)),
+                    other => return Err($crate::codec::DecodeError::Kind(other)),
                 })
             }
         }
@@ -362,19 +362,19 @@ mod tests {
             assert_eq!(decode(encoded), Ok(number));
         }
         let mut too_large = [0xFF; MAX_VARINT_BYTES];
-        assert_eq!(decode::<u64>(&too_large), Err(Malformed::Number));
+        assert_eq!(decode::<u64>(&too_large), Err(DecodeError::Number));
         too_large[MAX_VARINT_BYTES - 1] = 2;
-        assert_eq!(decode::<u64>(&too_large), Err(Malformed::Number));
+        assert_eq!(decode::<u64>(&too_large), Err(DecodeError::Number));
     }
 
     #[test]
     fn overstated_lengths_do_not_allocate() {
         let overstated = encode(&u64::MAX);
-        assert_eq!(decode::<Bytes>(&overstated), Err(Malformed::Short));
-        assert_eq!(decode::<Vec<u64>>(&overstated), Err(Malformed::Short));
+        assert_eq!(decode::<Bytes>(&overstated), Err(DecodeError::Short));
+        assert_eq!(decode::<Vec<u64>>(&overstated), Err(DecodeError::Short));
         assert_eq!(
             decode::<BTreeMap<u64, bool>>(&overstated),
-            Err(Malformed::Short)
+            Err(DecodeError::Short)
         );
     }
 }

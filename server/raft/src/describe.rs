@@ -122,7 +122,7 @@ mod tests {
         }
     }
 
-    /// Has the shape of hyper's keep-alive timeout, which only hyper can construct.
+    /// Imitates hyper's keep-alive timeout error, which only hyper can construct.
     #[derive(Debug, thiserror::Error)]
     #[error("http2 error")]
     struct Http2(#[source] KeepAliveTimedOut);

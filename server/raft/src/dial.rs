@@ -86,7 +86,7 @@ impl Dial for TcpDial {
     }
 }
 
-/// For a server that has no peers: every dial fails.
+/// A dialer for a server that has no peers. Every dial fails.
 pub struct NoDial;
 
 impl Dial for NoDial {

@@ -19,7 +19,8 @@ use tokio_util::sync::CancellationToken;
 pub const RESERVE_BYTES: u64 = 64 << 20;
 /// Free space below which log entries are rejected. It covers the data that is already in memory, and votes.
 pub const CRITICAL_BYTES: u64 = 24 << 20;
-/// Short enough that a fast disk cannot use up the reserve between two polls.
+/// Interval between free space checks. It is short enough that a fast disk cannot use up the reserve between two
+/// checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A function that returns the free disk space in bytes.
@@ -40,15 +41,15 @@ impl DiskMonitor {
 
     /// Waits until free space is below the reserve.
     pub async fn wait_until_low(&self) {
-        self.until(DiskMonitor::low).await;
+        self.wait_until(DiskMonitor::low).await;
     }
 
     /// Waits until free space is critically low.
     pub async fn wait_until_critical(&self) {
-        self.until(DiskMonitor::critical).await;
+        self.wait_until(DiskMonitor::critical).await;
     }
 
-    async fn until(&self, condition: fn(&DiskMonitor) -> bool) {
+    async fn wait_until(&self, condition: fn(&DiskMonitor) -> bool) {
         loop {
             let changed = self.changed.notified();
             if condition(self) {

@@ -84,8 +84,8 @@ pub trait Engine: Send + Sync + 'static {
     /// Starts receiving a checkpoint from another replica.
     fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>>;
 
-    /// Atomically and durably replaces the state column with the checkpoint's and writes `with` to the other columns.
-    /// Then makes the checkpoint the current one.
+    /// Atomically and durably replaces the state column with the checkpoint's, and applies the writes in `with` to the
+    /// other columns. Then makes the checkpoint the current one.
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done);
 
     /// Durably and irreversibly marks the store as unreadable by releases that do not support the given cluster

@@ -42,17 +42,17 @@ pub struct ForwardWorker {
 
 impl ForwardQueue {
     pub fn new() -> (ForwardQueue, ForwardWorker) {
-        let (queue, rounds) = Batcher::new();
-        (ForwardQueue { queue }, ForwardWorker { batches: rounds })
+        let (queue, batcher) = Batcher::new();
+        (ForwardQueue { queue }, ForwardWorker { batches: batcher })
     }
 
     /// Forwards one proposal and returns the leader's response.
     pub async fn forward(&self, leader: Arc<Link>, message: Payload) -> ForwardResult {
-        let (answer, response) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let pending = PendingProposal {
             leader,
             message,
-            responder: answer,
+            responder: reply,
         };
         // After shutdown the send fails and drops the response sender, which fails the wait below.
         self.queue.send(pending).await.ok();
@@ -70,16 +70,16 @@ impl ForwardWorker {
         let mut calls: JoinSet<usize> = JoinSet::new();
         let mut in_flight = 0;
         loop {
-            let round = self.batches.next(|| {
+            let queued = self.batches.next(|| {
                 while let Some(ended) = calls.try_join_next() {
                     in_flight -= ended.unwrap_or(0);
                 }
                 in_flight
             });
-            let Some(Some(round)) = stop.run_until_cancelled(round).await else {
+            let Some(Some(queued)) = stop.run_until_cancelled(queued).await else {
                 break;
             };
-            let mut rest = round.into_iter().peekable();
+            let mut rest = queued.into_iter().peekable();
             while let Some(first) = rest.next() {
                 let leader = first.leader.clone();
                 let mut bytes = first.message.data.len();
@@ -114,18 +114,15 @@ async fn call(leader: &Arc<Link>, batch: Vec<PendingProposal>) {
                 Err(status) => Some(vec![Err(status); batch.len()]),
             };
         if let Some(responses) = responses {
-            for (pending, answer) in batch.into_iter().zip(responses) {
-                pending.responder.send(answer).ok();
+            for (pending, reply) in batch.into_iter().zip(responses) {
+                pending.responder.send(reply).ok();
             }
             return;
         }
     }
     join_all(batch.into_iter().map(|pending| async move {
-        let answer = leader.client().propose(pending.message).await;
-        pending
-            .responder
-            .send(answer.map(Response::into_inner))
-            .ok();
+        let reply = leader.client().propose(pending.message).await;
+        pending.responder.send(reply.map(Response::into_inner)).ok();
     }))
     .await;
 }

@@ -18,7 +18,7 @@ use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use trireme_proto::raft::{DescribeRequest, Description, Payload, Payloads, SnapshotChunk};
 use trireme_state::{Command, Compare, KeyValue, Operation, OperationResult, Reply, Txn, TxnReply};
 
-use crate::codec::{Codec, Malformed, decode, encode};
+use crate::codec::{Codec, DecodeError, decode, encode};
 use crate::entry::{
     Entry, LogId, Membership, Proposal, SnapshotMeta, StoredMembership, Types, Vote,
 };
@@ -32,7 +32,7 @@ use crate::message::{
 struct Sample {
     name: &'static str,
     bytes: Bytes,
-    reencode: fn(&[u8]) -> Result<Bytes, Malformed>,
+    reencode: fn(&[u8]) -> Result<Bytes, DecodeError>,
 }
 
 fn sample<T: Codec>(name: &'static str, value: T) -> Sample {
@@ -321,7 +321,7 @@ fn version_2_samples() -> Vec<Sample> {
             reencode: |bytes| Ok(T::decode(bytes).unwrap().encode_to_vec().into()),
         }
     }
-    let raise = Entry {
+    let finalize_entry = Entry {
         log_id: log_id(300, 1003),
         payload: EntryPayload::Normal(Proposal::encode(&Command::FinalizeVersion { version: 2 })),
     };
@@ -345,7 +345,7 @@ fn version_2_samples() -> Vec<Sample> {
     };
     let all = vec![payload.clone(), Payload::default()];
     vec![
-        sample("entry raise", raise),
+        sample("entry raise", finalize_entry),
         message("envelope payload", payload),
         message("envelope payloads", Payloads { all }),
         message("envelope snapshot chunk", chunk),
@@ -420,7 +420,7 @@ fn truncated_input_is_rejected() {
         for length in 0..bytes.len() {
             assert_eq!(
                 reencode(&bytes[..length]),
-                Err(Malformed::Short),
+                Err(DecodeError::Short),
                 "{name}: {length}"
             );
         }

@@ -102,7 +102,8 @@ impl Stream {
             let response = tokio::select! {
                 biased;
                 response = self.responses.next() => response.ok_or_else(closed)??,
-                // A peer that is distant, or waiting for its disk, must keep receiving heartbeats or it starts an election.
+                // Keep sending heartbeats while waiting: a peer with a high round-trip time or a slow disk would
+                // otherwise start an election.
                 () = &mut repeat => {
                     repeat.set(tokio::time::sleep(interval));
                     self.push(&request)?;

@@ -10,8 +10,8 @@ use crate::message::ChangeResponse;
 use crate::replica::Core;
 
 /// Delay before each transfer attempt, which gives every follower time to report whether its own disk is full. Replicas
-/// write the same data, so their disks tend to fill up together. A leader elected among full disks can serve no
-/// requests, whereas a leader that stays in office can still serve reads.
+/// write the same data, so their disks tend to fill up together. If all disks are full, a newly elected leader could
+/// serve no requests, whereas the current leader can still serve reads.
 const TRANSFER_DELAY: Duration = Duration::from_millis(500);
 
 impl Core {
@@ -32,10 +32,10 @@ impl Core {
         let matched = metrics.replication.iter().flatten();
         let voters = matched.filter(|(id, _)| configs.last().is_some_and(|it| it.contains(id)));
         // Skip voters that have not responded to this leader yet, because their disks may be full too.
-        let furthest = voters
+        let most_up_to_date = voters
             .filter(|(id, matched)| !full.contains(id) && matched.is_some())
             .max_by_key(|(_, matched)| **matched);
-        furthest.map(|(id, _)| *id)
+        most_up_to_date.map(|(id, _)| *id)
     }
 
     /// Transfers leadership whenever this server is the leader and its disk is full. Runs until the replica stops.

@@ -80,7 +80,7 @@ pub struct Links {
     links: Mutex<BTreeMap<(u64, Purpose), Arc<Link>>>,
 }
 
-/// Snapshots use a separate connection so that they do not delay heartbeats.
+/// The kind of traffic that a link carries. Snapshots use a separate connection so that they do not delay heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
     Log,
@@ -132,7 +132,7 @@ impl Links {
 }
 
 type Sender = SendRequest<Body>;
-type Dialed = Option<Result<Sender, NotSent>>;
+type DialResult = Option<Result<Sender, NotSent>>;
 
 pub struct Link {
     id: u64,
@@ -146,7 +146,7 @@ pub struct Link {
 struct State {
     member: Member,
     sender: Option<Sender>,
-    dialing: Option<watch::Receiver<Dialed>>,
+    dialing: Option<watch::Receiver<DialResult>>,
     failures: u32,
     /// True if the peer has been logged as unreachable.
     is_reported: bool,
@@ -226,7 +226,7 @@ impl Link {
     }
 
     /// Dials the peer, with a timeout, and publishes the result.
-    async fn connect(self: Arc<Self>, result_sender: watch::Sender<Dialed>) {
+    async fn connect(self: Arc<Self>, result_sender: watch::Sender<DialResult>) {
         let deadline = Duration::from_millis(self.timing.dial_ms);
         let member = self.state().member.clone();
         let result = match tokio::time::timeout(deadline, self.handshake(&member)).await {
@@ -303,7 +303,7 @@ impl Link {
     }
 }
 
-/// What tonic's client sends requests through.
+/// The HTTP service through which tonic's client sends requests over a [`Link`].
 #[derive(Clone)]
 pub struct Connection(Arc<Link>);
 

@@ -27,7 +27,7 @@ const MAX_CACHED_BYTES: usize = 4 << 20;
 /// Limit on the number of cached entries, because small entries use more memory than their size suggests.
 const MAX_CACHED_ENTRIES: usize = 4096;
 /// Limit on the bytes waiting to be written. Appends block above it, so that a slow disk cannot cause unbounded memory
-/// use. It is about one second of traffic on the fastest network.
+/// use. It equals about one second of replication traffic on a very fast network.
 const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 /// Maximum size of the entries in one message to a follower, unless a single entry is larger.
 const MAX_READ_BYTES: usize = 1 << 20;
@@ -39,7 +39,7 @@ pub struct LogStore {
     /// Approximate size limit of the retained log.
     limit_bytes: u64,
     /// Notified when the log has grown by a segment, a fixed fraction of its size limit.
-    grown: Arc<Notify>,
+    log_grown: Arc<Notify>,
     /// Notified when pending entries have been written to disk.
     written: Arc<Notify>,
 }
@@ -153,14 +153,14 @@ impl LogStore {
             engine,
             shared: Arc::new(Mutex::new(shared)),
             limit_bytes,
-            grown: Arc::default(),
+            log_grown: Arc::default(),
             written: Arc::default(),
         })
     }
 
     /// Waits until the log has grown by another segment.
-    pub async fn grown(&self) {
-        self.grown.notified().await;
+    pub async fn log_grown(&self) {
+        self.log_grown.notified().await;
     }
 
     /// Returns the total bytes ever appended and, if the log exceeds its size limit, the index to purge up to.
@@ -188,7 +188,7 @@ impl LogStore {
         let mut bytes = 0;
         let mut at = start;
         while at < end && bytes < limit {
-            let until = {
+            let disk_end = {
                 let shared = self.shared();
                 let first = shared.first_recent().unwrap_or(u64::MAX);
                 if at >= first {
@@ -208,7 +208,7 @@ impl LogStore {
             self.engine.scan(
                 Column::Log,
                 &key(at),
-                &key(until),
+                &key(disk_end),
                 &mut |_, value| match decode::<Entry>(value) {
                     Ok(entry) => {
                         bytes += size(&entry);
@@ -224,7 +224,7 @@ impl LogStore {
             if let Some(error) = decode_error {
                 return Err(error.into());
             }
-            at = until;
+            at = disk_end;
         }
         Ok(found)
     }
@@ -335,7 +335,7 @@ impl RaftLogStorage<Types> for LogStore {
                 grown |= shared.push(entry);
             }
             if grown {
-                self.grown.notify_one();
+                self.log_grown.notify_one();
             }
         }
         let (shared, written) = (self.shared.clone(), self.written.clone());

@@ -1,16 +1,16 @@
-//! Tracks the size of the Raft log in bytes. openraft only counts entries, but their sizes can differ by a factor of a
-//! thousand.
+//! Tracks the size of the Raft log in bytes. openraft only counts entries, but entry sizes can differ by a factor of
+//! 1,000.
 
 use std::collections::VecDeque;
 
-/// Number of marks per size limit, which sets the precision of the tracked size.
+/// Number of segments into which the size limit is divided. The tracked size is accurate to one segment.
 const MARKS_PER_LIMIT: u64 = 32;
 
 /// The end of a segment of the log.
 struct Mark {
     index: u64,
     /// Total bytes ever appended, up to and including this entry.
-    through: u64,
+    total_bytes: u64,
 }
 
 /// Approximate size of the log, as a list of marks spaced a fraction of the size limit apart.
@@ -37,11 +37,17 @@ impl LogSize {
     /// size limit.
     pub fn append(&mut self, index: u64, bytes: u64) -> bool {
         self.end += bytes;
-        let last = self.marks.back().map_or(self.start, |mark| mark.through);
+        let last = self
+            .marks
+            .back()
+            .map_or(self.start, |mark| mark.total_bytes);
         let passed = self.end - last >= self.stride;
         if passed {
             let through = self.end;
-            self.marks.push_back(Mark { index, through });
+            self.marks.push_back(Mark {
+                index,
+                total_bytes: through,
+            });
         }
         passed
     }
@@ -51,7 +57,10 @@ impl LogSize {
         while self.marks.back().is_some_and(|mark| mark.index >= index) {
             self.marks.pop_back();
         }
-        self.end = self.marks.back().map_or(self.start, |mark| mark.through);
+        self.end = self
+            .marks
+            .back()
+            .map_or(self.start, |mark| mark.total_bytes);
     }
 
     /// Removes the entries up to and including `index`, with a precision of one segment.
@@ -59,7 +68,7 @@ impl LogSize {
         while let Some(mark) = self.marks.front()
             && mark.index <= index
         {
-            self.start = mark.through;
+            self.start = mark.total_bytes;
             self.marks.pop_front();
         }
     }
@@ -74,7 +83,7 @@ impl LogSize {
         if self.end - self.start <= limit {
             return None;
         }
-        let enough = |mark: &&Mark| self.end - mark.through <= limit;
+        let enough = |mark: &&Mark| self.end - mark.total_bytes <= limit;
         self.marks.iter().find(enough).map(|mark| mark.index)
     }
 }

@@ -239,7 +239,7 @@ pub fn change_response<T>(result: Result<T, ChangeError>) -> ChangeResponse {
                 leader: to.leader_id,
             }
         }
-        // The change was bound to an earlier term of this server's leadership.
+        // The change was only valid for an earlier term in which this server was the leader.
         Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {
             ChangeResponse::NotLeader { leader: None }
         }

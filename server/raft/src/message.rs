@@ -73,9 +73,9 @@ impl std::fmt::Display for ChangeResponse {
         match self {
             ChangeResponse::Done => f.write_str("done"),
             ChangeResponse::NotLeader { .. } => f.write_str("this server is not the leader"),
-            ChangeResponse::Rejected { reason: why } => write!(f, "rejected: {why}"),
+            ChangeResponse::Rejected { reason } => write!(f, "rejected: {reason}"),
             ChangeResponse::TimedOut { after_ms } => write!(f, "timed out after {after_ms} ms"),
-            ChangeResponse::Stopped { reason: why } => write!(f, "this server has stopped: {why}"),
+            ChangeResponse::Stopped { reason } => write!(f, "this server has stopped: {reason}"),
         }
     }
 }

@@ -131,31 +131,31 @@ impl PeerNetwork {
     }
 }
 
-/// Yields before sending a request that has no entries and only advances the commit index, so that the response to the
-/// proposer is sent first. If another request that carries the same commit index has arrived by then, it is sent
-/// instead.
+/// Delays a request that has no entries and only advances the commit index by one task yield, so that the response to
+/// the proposing client is sent first. If another request with the same commit index has arrived by then, that request
+/// is sent instead.
 fn defer_commit_updates<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
 {
     let state = (requests.fuse(), None);
-    stream::unfold(state, |(mut requests, held)| async move {
-        let mut request = match held {
-            Some(held) => held,
+    stream::unfold(state, |(mut requests, deferred)| async move {
+        let mut request = match deferred {
+            Some(deferred) => deferred,
             None => requests.next().await?,
         };
-        let mut held = None;
+        let mut deferred = None;
         if request.entries.is_empty() {
             tokio::task::yield_now().await;
             if let Some(Some(next)) = requests.next().now_or_never() {
                 if next.prev_log_id == request.prev_log_id && next.vote == request.vote {
                     request = next;
                 } else {
-                    held = Some(next);
+                    deferred = Some(next);
                 }
             }
         }
-        Some((request, (requests, held)))
+        Some((request, (requests, deferred)))
     })
 }
 
@@ -271,7 +271,8 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         let mut client = self.link.client();
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let installing = async move {
-            // Each side terminates the other: a broken connection closes the channel.
+            // Neither future can hang when the other fails: a broken connection closes the chunk channel, and a failed
+            // sender ends the request stream.
             let (sent, response) = tokio::join!(sending, client.install_snapshot(stream));
             let response = response.map_err(rpc_error)?.into_inner();
             sent.map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;

@@ -37,8 +37,8 @@ pub struct ProposalWorker {
 
 impl ProposalQueue {
     pub fn new() -> (ProposalQueue, ProposalWorker) {
-        let (queue, rounds) = Batcher::new();
-        (ProposalQueue { queue }, ProposalWorker { batches: rounds })
+        let (queue, batcher) = Batcher::new();
+        (ProposalQueue { queue }, ProposalWorker { batches: batcher })
     }
 
     /// Queues a proposal, waiting while the queue is full.

@@ -68,7 +68,7 @@ impl Core {
     }
 
     /// Rejects a command that requires a higher cluster version than the finalized one. The cluster version never
-    /// decreases, so a value that this replica has seen stays sufficient.
+    /// decreases, so a check that passes against this replica's state stays valid.
     async fn check_cluster_version(
         self: &Arc<Self>,
         needed: ClusterVersion,
@@ -184,7 +184,7 @@ impl Core {
             }
             Ok(Err(status)) => {
                 let cause = describe::status(&status);
-                let reason = format!("server {leader}, the leader, did not answer: {cause}");
+                let reason = format!("no response from the leader (server {leader}): {cause}");
                 Err(ProposeError::Unknown(reason))
             }
             Err(_) => Err(ProposeError::Unknown(format!(
@@ -209,7 +209,10 @@ impl Core {
                 return ProposeResponse::Unknown { reason };
             }
             Err(_) => {
-                let reason = format!("not committed within {} ms", self.timing.propose_ms);
+                let reason = format!(
+                    "the command was not committed within {} ms",
+                    self.timing.propose_ms
+                );
                 return ProposeResponse::Unknown { reason };
             }
         };
@@ -238,27 +241,27 @@ impl Core {
             let reserve = crate::disk_space::RESERVE_BYTES >> 20;
             let id = self.id;
             return Some(format!(
-                "less than {reserve} MiB are free on server {id}, the leader"
+                "less than {reserve} MiB of disk space is free on the leader (server {id})"
             ));
         }
         let full = self.links.peers_with_full_disk();
         let rejected = !full.is_empty() && !self.is_quorum_without(&full);
         rejected.then(|| {
             format!(
-                "servers {} are full, which leaves no quorum",
+                "the disks of servers {} are full, which leaves no quorum to store the write",
                 describe::list(&full)
             )
         })
     }
 
-    /// Returns true if the voters that are not in `left_out` still form a quorum.
-    pub fn is_quorum_without(&self, left_out: &[u64]) -> bool {
+    /// Returns true if the voters that are not in `excluded` still form a quorum.
+    pub fn is_quorum_without(&self, excluded: &[u64]) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         membership.get_joint_config().iter().all(|voters| {
-            let left = voters.iter().filter(|id| !left_out.contains(id)).count();
-            left > voters.len() / 2
+            let remaining = voters.iter().filter(|id| !excluded.contains(id)).count();
+            remaining > voters.len() / 2
         })
     }
 
@@ -328,7 +331,8 @@ impl Core {
             return ReadIndexResponse::NotLeader { leader: None };
         };
         let mut client = self.links.get(leader, &member, Purpose::Log).client();
-        // A dead leader is replaced well within this time.
+        // Limit the wait, so that the read is retried on the new leader if this one has failed. A failed leader is
+        // replaced well within this time.
         let limit = deadline.min(Instant::now() + 2 * self.timing.election());
         match tokio::time::timeout_at(limit, client.read_index(Payload::default())).await {
             Ok(Ok(response)) => {
@@ -346,7 +350,7 @@ impl Core {
     }
 
     pub async fn read_index_as_leader(&self) -> ReadIndexResponse {
-        // A leader that has lost its quorum or its leadership is never confirmed, so limit the wait.
+        // If this server has lost its quorum or its leadership, the confirmation never arrives, so limit the wait.
         let limit = self.timing.election();
         let confirmed = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
         match tokio::time::timeout(limit, confirmed).await {

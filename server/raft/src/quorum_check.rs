@@ -14,7 +14,7 @@ use crate::entry::Types;
 use crate::message::ChangeResponse;
 use crate::replica::Core;
 
-/// Shorter than a heartbeat interval, so that polling adds no noticeable delay to a check.
+/// Poll interval of the checks. It is shorter than a heartbeat interval, so polling adds no noticeable delay.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns true if the peer has acknowledged a message that this leader sent after `since`.
@@ -87,7 +87,7 @@ impl Core {
             if remaining - unresponsive.len() > remaining / 2 {
                 return Ok(());
             }
-            // Long enough for a peer that has just restarted to be dialled again.
+            // Wait long enough for the leader to reconnect to a peer that has just restarted, then reject the removal.
             if start.elapsed() > self.timing.propose() / 4 {
                 let name = self.member(id).map_or(id.to_string(), |member| member.name);
                 let reason = format!(

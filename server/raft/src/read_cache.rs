@@ -11,7 +11,8 @@ use trireme_state::{RangeError, RangeReply, RangeRequest, Revision};
 
 use crate::rocks::locked;
 
-/// Largest reply that is cached. For larger ones, processing the content costs more than the read.
+/// Largest reply that is cached. For a larger reply, processing its content costs more than reading it from the store,
+/// so caching gains little.
 const MAX_REPLY_BYTES: usize = 16 << 10;
 /// Total size of the cache, enough for a thousand namespaces. When it is exceeded, the cache is cleared and refills
 /// with the entries in use.
@@ -54,7 +55,7 @@ impl ReadCache {
                 ..cached.clone()
             });
         }
-        // '0' is the byte after the slash.
+        // The exclusive end of a prefix range replaces the trailing `/` with `0`, the next byte in ASCII.
         let end = key
             .strip_suffix(b"/")
             .map(|stem| [stem, b"0".as_slice()].concat());

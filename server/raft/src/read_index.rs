@@ -12,8 +12,8 @@ use tokio_util::task::TaskTracker;
 use crate::error::ReadError;
 
 /// The read index: the log index that must be applied before the read is served.
-pub type Confirmed = Result<u64, ReadError>;
-type Round = watch::Sender<Option<Confirmed>>;
+pub type ReadIndexResult = Result<u64, ReadError>;
+type Round = watch::Sender<Option<ReadIndexResult>>;
 
 #[derive(Default)]
 pub struct ReadIndexBatcher {
@@ -35,10 +35,10 @@ impl ReadIndexBatcher {
     }
 
     /// Waits for a leadership confirmation that starts after this call, and returns its read index.
-    pub async fn wait<F, R>(self: &Arc<Self>, tasks: &TaskTracker, confirm: F) -> Confirmed
+    pub async fn wait<F, R>(self: &Arc<Self>, tasks: &TaskTracker, confirm: F) -> ReadIndexResult
     where
         F: Fn() -> R + Send + 'static,
-        R: Future<Output = Confirmed> + Send,
+        R: Future<Output = ReadIndexResult> + Send,
     {
         let mut result = {
             let mut state = self.state();

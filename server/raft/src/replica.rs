@@ -40,7 +40,8 @@ use crate::state_machine::{StateMachine, await_callback};
 use crate::timing::Timing;
 use crate::watch::Watch;
 
-/// Time within which a replica applies the entries that it already has, unless its disk is slow as well as full.
+/// Time allowed for a replica whose disk is full to apply the entries that it already has. This is enough unless the
+/// disk is also slow.
 const APPLY_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// Where the replica keeps its data.
@@ -116,8 +117,8 @@ fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
         election_timeout_min: timing.election_min_ms,
         election_timeout_max: timing.election_max_ms,
         enable_pre_vote: Some(true),
-        // A restarted leader must win a new election. In its old term, it could append a different entry at an index
-        // where the followers have already committed an entry that it lost before syncing.
+        // A restarted leader must win a new election. If it resumed its old term after losing unsynced entries, it
+        // could append a different entry at an index where the followers have already committed one.
         enable_leader_restore: Some(timing.restores_leader()),
         max_payload_entries: 512,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_entries),
@@ -567,7 +568,7 @@ impl Core {
             finalization: self
                 .finalization
                 .borrow()
-                .filter(|rise| rise.version > progress.cluster_version),
+                .filter(|finalization| finalization.version > progress.cluster_version),
             unresponsive: self.unresponsive_peers(metrics.heartbeat.iter().flatten()),
             matched: matched.map(|(id, matched)| (*id, index(matched))).collect(),
         }
@@ -576,17 +577,17 @@ impl Core {
     /// Triggers snapshots and log purges based on the log's size in bytes. openraft does so based on the number of
     /// entries only.
     async fn limit_log_size(self: Arc<Self>, log: LogStore) {
-        let mut snapshotted = 0;
+        let mut bytes_at_last_snapshot = 0;
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = log.grown() => {}
+                () = log.log_grown() => {}
             }
             let (appended, excess) = log.size_and_purge_index();
             // A truncation reduces the appended size.
-            snapshotted = snapshotted.min(appended);
-            if appended - snapshotted >= self.timing.log_bytes / 2 {
-                snapshotted = appended;
+            bytes_at_last_snapshot = bytes_at_last_snapshot.min(appended);
+            if appended - bytes_at_last_snapshot >= self.timing.log_bytes / 2 {
+                bytes_at_last_snapshot = appended;
                 if self.raft.trigger().snapshot().await.is_err() {
                     return;
                 }

@@ -33,8 +33,8 @@ use options::{
     disable_perf_counters, family_options, options, version_marker_options, write_buffer_bytes,
 };
 use snapshot_install::RocksCheckpoint;
-use store_metadata::{Closed, DAMAGED, StoreMetadata};
-use sync_marker::{COUNTER_KEY, SyncMarker, Synced};
+use store_metadata::{RECOVERY_HINT, ShutdownState, StoreMetadata};
+use sync_marker::{COUNTER_KEY, MarkerContent, SyncMarker};
 use threads::{Worker, Writer};
 use view::{RocksView, Unreadable};
 
@@ -64,10 +64,12 @@ pub struct RocksEngine {
 
 pub(crate) struct Inner {
     directory: PathBuf,
-    /// Started once the store has passed its checks, so that a rejected store stays unchanged.
+    /// The sync marker. It is started only after the store has passed its checks, so that a rejected store stays
+    /// unchanged.
     sync_marker: OnceLock<SyncMarker>,
     database: Database,
-    /// Released after the database is closed.
+    /// The lock on the database directory. It is declared after `database`, so it is released after the database is
+    /// closed.
     _lock: Arc<Lock>,
     /// Once set, all writes fail with this reason. A successful write after a failed one would leave a gap.
     closed: RwLock<Option<String>>,
@@ -105,9 +107,12 @@ impl Owner {
     }
 }
 
-/// Builds the error for a damaged store, including the recovery instructions.
-fn damaged(what: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("{what}: {DAMAGED}"))
+/// Builds the error for a damaged store from its cause and the recovery instructions.
+fn damaged(cause: impl std::fmt::Display) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("{cause}: {RECOVERY_HINT}"),
+    )
 }
 
 /// Checks that there is enough free space to open the store. RocksDB creates files when it opens, and crashes if the
@@ -118,7 +123,7 @@ fn check_free_space(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     let reason = format!(
-        "the disk is full: {} KiB are free, but opening the store requires {} KiB; free up disk space",
+        "the disk is full: {} KiB is free, but opening the store requires {} KiB; free up disk space",
         free >> 10,
         MIN_FREE_BYTES_TO_OPEN >> 10
     );
@@ -165,11 +170,11 @@ impl RocksEngine {
             ));
         }
         let synced = match owner.accept_data_loss {
-            true => Synced::default(),
-            false => Synced::read(directory)?,
+            true => MarkerContent::default(),
+            false => MarkerContent::read(directory)?,
         };
         if !new && !owner.accept_data_loss {
-            verify::files(&path, &synced)?;
+            verify::verify_files(&path, &synced)?;
         }
         let rollback = match new {
             true => None,
@@ -178,7 +183,7 @@ impl RocksEngine {
         let opened =
             RocksEngine::recover(directory, &path, owner, metadata.is_some(), lock.clone());
         let opened = opened.and_then(|(engine, bounds)| {
-            verify::content(&engine.inner, &synced)?;
+            verify::verify_content(&engine.inner, &synced)?;
             Ok((engine, bounds))
         });
         let (engine, bounds) = match (opened, rollback) {
@@ -336,10 +341,10 @@ fn choose_state_family(
     write_buffer_bytes: usize,
 ) -> io::Result<String> {
     let meta = database.cf_handle(META).ok_or_else(|| missing(META))?;
-    let named = database
+    let stored_name = database
         .get_cf(&meta, STATE_FAMILY_KEY)
         .map_err(to_io_error)?;
-    let chosen = match named {
+    let chosen = match stored_name {
         Some(name) => String::from_utf8(name).map_err(|_| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -521,7 +526,7 @@ impl Inner {
         let metadata = StoreMetadata::read(&self.directory)?;
         let metadata = metadata
             .ok_or_else(|| io::Error::other("the store's metadata file store.json is missing"))?;
-        let files = Closed::measure(&self.directory.join("db"))?;
+        let files = ShutdownState::measure(&self.directory.join("db"))?;
         StoreMetadata {
             closed: Some(files),
             ..metadata
@@ -693,12 +698,12 @@ impl Engine for RocksEngine {
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done) {
         let inner = self.inner.clone();
         self.worker.run(Box::new(move || {
-            let ours = checkpoint
+            let rocks_checkpoint = checkpoint
                 .as_any()
                 .downcast_ref::<RocksCheckpoint>()
                 .and_then(|it| it.share());
-            done(match ours {
-                Some(ours) => inner.install(ours, with),
+            done(match rocks_checkpoint {
+                Some(rocks_checkpoint) => inner.install(rocks_checkpoint, with),
                 None => Err(io::Error::other(
                     "cannot install a checkpoint of another storage engine",
                 )),

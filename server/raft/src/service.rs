@@ -66,7 +66,7 @@ impl RaftService {
     fn check_cluster_version(
         &self,
         version: Option<ClusterVersion>,
-        what: &str,
+        description: &str,
     ) -> Result<(), Status> {
         let max_version = self.core.timing.release.max_cluster_version();
         if version.is_some_and(|version| version <= max_version) {
@@ -74,7 +74,7 @@ impl RaftService {
         }
         let version = version.map_or("unknown".to_owned(), |version| version.to_string());
         let message = format!(
-            "received {what} from a later release (cluster version {version}): server {} runs trireme {}, which \
+            "received {description} from a later release (cluster version {version}): server {} runs trireme {}, which \
              supports cluster versions up to {max_version}",
             self.core.id,
             env!("CARGO_PKG_VERSION")
@@ -182,8 +182,8 @@ impl Raft for RaftService {
                 .map_err(internal)?;
         }
         let snapshot = incoming.finish().and_then(snapshot).map_err(internal)?;
-        // Files that were truncated on the leader's disk open as an earlier state, which must not be installed under a
-        // later log ID.
+        // A checkpoint whose files were truncated on the leader's disk opens as an earlier state. It must not be
+        // installed under the later log ID in the header.
         if snapshot.meta.last_log_id != header.meta.last_log_id {
             let message =
                 "the received snapshot does not contain the state that the leader announced";
@@ -266,8 +266,8 @@ pub async fn serve_connection<S: PeerStream>(
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .initial_stream_window_size(4 << 20)
-        // Covers the windows of all 200 streams that hyper allows, so that appends and snapshots that wait for the disk
-        // cannot block heartbeats and votes.
+        // The connection window covers the windows of all 200 streams that hyper allows, so that appends and snapshots
+        // that wait for the disk cannot block heartbeats and votes.
         .initial_connection_window_size(200 * (4 << 20))
         // Use large frames, because each frame is a separate write.
         .max_frame_size(128 << 10)

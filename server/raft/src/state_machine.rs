@@ -18,8 +18,8 @@ use crate::log::LogStore;
 
 pub const APPLIED: &[u8] = b"applied";
 
-/// Maximum number of entries applied in one write. Clients of one chunk get their responses while the next is applied.
-/// With 256 clients, this gives 25% more puts than 256 entries per write.
+/// Maximum number of entries applied in one write. The clients of one batch get their responses while the next batch is
+/// applied. With 256 clients, a limit of 64 gives 25% more put throughput than a limit of 256.
 const MAX_APPLY_BATCH: usize = 64;
 /// Size of each read when entries are applied directly from the log.
 const APPLY_READ_BYTES: usize = 1 << 20;

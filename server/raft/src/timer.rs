@@ -18,9 +18,11 @@ const TICK_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MIN_MS / 2);
 /// completions.
 const MIN_TICK_SLEEP: Duration = Duration::from_micros(10);
 
-/// Minimum timeout of openraft's RPCs. openraft allows a heartbeat one heartbeat interval for its round trip, and has
-/// no separate setting, so a distant or slow peer could never confirm a read. The timeouts for votes and leader
-/// transfers only limit how long a late response is still used, so the same minimum does not delay an election.
+/// Minimum timeout of openraft's RPCs.
+///
+/// openraft uses the heartbeat interval as a heartbeat's timeout and has no separate setting, so a peer with a longer
+/// round trip could never confirm a read. The minimum also applies to votes and leader transfers, but it does not delay
+/// an election: those timeouts only limit how long a late response is still used.
 const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Tokio's runtime, except for [`sleep_until`](AsyncRuntime::sleep_until) and [`timeout`](AsyncRuntime::timeout).
@@ -43,11 +45,11 @@ impl AsyncRuntime for CoarseTimerRuntime {
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         let now = Self::Instant::now();
-        let left = match deadline > now {
+        let remaining = match deadline > now {
             true => deadline - now,
             false => Duration::ZERO,
         };
-        TokioRuntime::sleep(sleep_duration(left))
+        TokioRuntime::sleep(sleep_duration(remaining))
     }
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
@@ -93,13 +95,13 @@ impl AsyncRuntime for CoarseTimerRuntime {
     }
 }
 
-/// Returns how long to sleep for a deadline that is `left` away. The result is never shorter than `left`: in the
-/// simulator, time stands still between steps, so a task that woke early would wake forever (proxy simulation, seed
+/// Returns how long to sleep for a deadline that is `remaining` away. The result is never shorter than `remaining`: in
+/// the simulator, time stands still between steps, so a task that woke early would loop forever (proxy simulation, seed
 /// 27).
-fn sleep_duration(left: Duration) -> Duration {
-    match left < MIN_TICK_SLEEP {
-        true => left,
-        false => left.max(TICK_INTERVAL),
+fn sleep_duration(remaining: Duration) -> Duration {
+    match remaining < MIN_TICK_SLEEP {
+        true => remaining,
+        false => remaining.max(TICK_INTERVAL),
     }
 }
 

@@ -59,8 +59,8 @@ impl Default for Timing {
             dial_ms: 300,
             keep_alive_ms: 500,
             progress_ms: 1_000,
-            // Several seconds of entries at full speed. A follower that was briefly slow must not be sent a snapshot,
-            // which would slow it down further.
+            // These limits cover several seconds of entries at peak write throughput. A follower that was briefly slow
+            // must not be sent a snapshot, which would slow it down further.
             snapshot_entries: 50_000,
             keep_entries: 50_000,
             // Equivalent to the entry limits for objects of 1.5 KiB, and small compared with the disk space reserve. A

@@ -124,7 +124,7 @@ impl Watch {
                 Ok(false)
             }
             BufferPoll::Ready {
-                happened: revision_events,
+                revisions: revision_events,
                 through,
             } => {
                 self.after = self.after.max(through);

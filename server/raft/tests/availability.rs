@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fleet::slow_link::SlowLink;
-use fleet::{Fleet, put, until};
+use fleet::{Fleet, put, wait_until};
 use trireme_raft::Timing;
 
 /// Returns the default heartbeat interval, with election timeouts that a busy test machine does not trigger.
@@ -18,8 +18,8 @@ fn stable_leader() -> Timing {
     }
 }
 
-/// At 44 ms two round trips exceed the heartbeat interval, and at 100 ms a single one does. The longer pause also exceeds
-/// the heartbeat timeout, so that late responses arrive.
+/// With a round trip of 44 ms, two round trips exceed the heartbeat interval; with 100 ms, a single one does. The 700
+/// ms pause also exceeds the heartbeat timeout, so that late responses arrive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_and_writes_resume_after_a_pause_on_slow_links() {
     let link = SlowLink::default();
@@ -32,7 +32,8 @@ async fn reads_and_writes_resume_after_a_pause_on_slow_links() {
     for (round_trip_ms, pause_ms) in [(44, 150), (100, 150), (44, 700)] {
         link.set_round_trip(Duration::from_millis(round_trip_ms));
         link.pause(Duration::from_millis(pause_ms)).await;
-        // Reads first: replicated writes would confirm the leader in place of its heartbeats.
+        // Read before writing: a replicated write would confirm the leadership, and hide a failure of the heartbeats to
+        // do so.
         for id in 1..=3 {
             let read = fleet.at(id).read_barrier().await;
             read.unwrap_or_else(|error| panic!("{round_trip_ms} ms, server {id}: {error}"));
@@ -68,7 +69,7 @@ async fn a_learner_is_promoted_only_once_it_has_caught_up() {
 
     fleet.start(2).await;
     leader.promote(2).await.unwrap();
-    until(&leader, "there are two voters", |status| {
+    wait_until(&leader, "there are two voters", |status| {
         status.voters == [1, 2]
     })
     .await;
@@ -90,7 +91,7 @@ async fn a_removal_that_would_lose_the_quorum_is_rejected() {
     fleet.at(1).propose(put("/a", "1")).await.unwrap();
     fleet.at(1).remove(3).await.unwrap();
     fleet.at(1).remove(2).await.unwrap();
-    until(fleet.at(1), "there is one voter", |status| {
+    wait_until(fleet.at(1), "there is one voter", |status| {
         status.voters == [1]
     })
     .await;
@@ -103,7 +104,7 @@ async fn a_new_leader_reports_its_dead_predecessor_as_unresponsive() {
     let dead = fleet.leader().await;
     fleet.kill(dead).await;
     let leader = fleet.leader().await;
-    until(
+    wait_until(
         fleet.at(leader),
         "only the dead leader is reported as unresponsive",
         |status| status.unresponsive == [dead],

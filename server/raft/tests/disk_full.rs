@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use fleet::{Fleet, prefix, put, until, value};
+use fleet::{Fleet, prefix, put, value, wait_until};
 use trireme_raft::engine::{Column, Engine, Write};
 use trireme_raft::rocks::{Owner, RocksEngine};
 use trireme_raft::{ProposeError, ReadError, ReplicaStatus, Timing};
@@ -90,7 +90,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let other = 6 - leader - follower;
     fill(&fleet.path(follower), CRITICAL_FREE_BYTES);
-    until(
+    wait_until(
         fleet.at(follower),
         "the follower's disk is full",
         |status| status.disk_full,
@@ -106,7 +106,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     // The follower fails reads quickly so that clients fail over, and still forwards writes. Refill in a loop, because
     // its store may have freed enough space for the entries so far.
     let mut start;
-    let behind = loop {
+    let read_error = loop {
         fill(&fleet.path(follower), CRITICAL_FREE_BYTES);
         let more = put("/more", "1");
         fleet.at(leader).propose(more).await.unwrap();
@@ -115,14 +115,17 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
             break error;
         }
     };
-    assert!(matches!(behind, ReadError::DiskFull { .. }), "{behind:?}");
-    let through = fleet.at(follower).propose(put("/through", "1")).await;
-    through.unwrap();
+    assert!(
+        matches!(read_error, ReadError::DiskFull { .. }),
+        "{read_error:?}"
+    );
+    let forwarded = fleet.at(follower).propose(put("/through", "1")).await;
+    forwarded.unwrap();
     let took = start.elapsed();
     assert!(took < Duration::from_millis(READ_MS), "{took:?}");
     // Two of three servers are full, so no quorum can store a write.
     fill(&fleet.path(other), CRITICAL_FREE_BYTES);
-    until(
+    wait_until(
         fleet.at(other),
         "the second follower's disk is full",
         |status| status.disk_full,
@@ -145,7 +148,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
         .expect("a proposal should be rejected");
     assert!(reason.contains("leaves no quorum"), "{reason}");
     std::fs::remove_file(fleet.path(other).join("ballast")).unwrap();
-    until(
+    wait_until(
         fleet.at(other),
         "the second follower has free space",
         |status| !status.disk_full,
@@ -154,7 +157,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
 
     // The leader's disk is full.
     fill(&fleet.path(leader), CRITICAL_FREE_BYTES);
-    until(fleet.at(leader), "the leader's disk is full", |status| {
+    wait_until(fleet.at(leader), "the leader's disk is full", |status| {
         status.disk_full
     })
     .await;
@@ -173,7 +176,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     // The followers have space again but the leader does not. Leadership is transferred without failing writes.
     std::fs::remove_file(fleet.path(follower).join("ballast")).unwrap();
     let has_space = |status: &ReplicaStatus| !status.disk_full;
-    until(fleet.at(follower), "the follower has free space", has_space).await;
+    wait_until(fleet.at(follower), "the follower has free space", has_space).await;
     let written = async {
         // The leader has no transfer target until it learns that the follower has space.
         while let Err(ProposeError::DiskFull(_)) = fleet.at(other).propose(put("/moved", "1")).await
@@ -187,7 +190,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     assert_ne!(fleet.leader().await, leader);
     assert_eq!(value(fleet.at(other), "/moved").unwrap(), "1");
     std::fs::remove_file(fleet.path(leader).join("ballast")).unwrap();
-    until(
+    wait_until(
         fleet.at(leader),
         "the former leader has free space",
         has_space,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use fleet::{Fleet, TIMEOUT, create, prefix, until};
+use fleet::{Fleet, TIMEOUT, create, prefix, wait_until};
 use trireme_raft::force_new_cluster::{self, Pair};
 use trireme_raft::rocks::Owner;
 use trireme_raft::{Member, Replica, ReplicaConfig, Timing};
@@ -80,7 +80,7 @@ async fn recovers_from_the_last_survivor() {
         fleet.at(1).propose(put).await.unwrap();
     }
     let last_revision = fleet.at(1).revision();
-    until(fleet.at(2), "server 2 has applied all writes", |status| {
+    wait_until(fleet.at(2), "server 2 has applied all writes", |status| {
         status.revision == last_revision
     })
     .await;

@@ -6,8 +6,8 @@ mod fleet;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use fleet::recorded::{FIRST, Recorded, objects};
-use fleet::{closed, create, until};
+use fleet::recorded::{FIRST, RecordedStores, objects};
+use fleet::{create, wait_until, wait_until_closed};
 use tempfile::TempDir;
 use trireme_raft::{Member, OpenError, Release, Replica, ReplicaConfig, Storage, Timing};
 
@@ -50,7 +50,7 @@ async fn open(store: &Path, id: u64) -> Result<std::sync::Arc<Replica>, OpenErro
 async fn close(replica: std::sync::Arc<Replica>, store: &Path) {
     replica.shutdown().await;
     drop(replica);
-    closed(store).await;
+    wait_until_closed(store).await;
 }
 
 /// Returns the lengths to truncate a file to: every length for a small file, and a sample for a large one.
@@ -67,9 +67,9 @@ fn truncation_lengths(bytes: usize) -> Vec<usize> {
 /// Returns true for files that a store does not need: RocksDB's informational files, the sync marker and the snapshot.
 fn is_optional(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_str().unwrap();
-    let note = name.starts_with("OPTIONS") || name.starts_with("LOG");
+    let is_informational = name.starts_with("OPTIONS") || name.starts_with("LOG");
     let copy = path.to_str().unwrap().contains("/snapshot-");
-    note || copy || matches!(name, "IDENTITY" | "LOCK" | "synced")
+    is_informational || copy || matches!(name, "IDENTITY" | "LOCK" | "synced")
 }
 
 /// Truncates every file of a store to several lengths. Either the store is rejected and left unchanged, or it opens
@@ -134,7 +134,7 @@ async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn truncation_of_a_first_release_store_is_detected() {
-    let recorded = Recorded::unpack(FIRST);
+    let recorded = RecordedStores::unpack(FIRST);
     let name = "server-2";
     truncate_every_file(&recorded.store(name), recorded.ids[name], false).await;
 }
@@ -159,7 +159,7 @@ async fn populate(store: &Path) -> std::sync::Arc<Replica> {
         let put = create(format!("/{number}"), value);
         replica.propose(put).await.unwrap();
     }
-    until(&replica, "the log is purged after a snapshot", |status| {
+    wait_until(&replica, "the log is purged after a snapshot", |status| {
         status.purged_index > 0
     })
     .await;
@@ -230,7 +230,7 @@ async fn a_store_of_a_newer_release_is_rejected_without_its_metadata() {
     fleet.start(1).await;
     let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
     fleet.at(1).initialize(members).await.unwrap();
-    until(fleet.at(1), "cluster version 3 is finalized", |status| {
+    wait_until(fleet.at(1), "cluster version 3 is finalized", |status| {
         status.cluster_version == 3
     })
     .await;

@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use fleet::recorded::{FIRST, Recorded, SECOND};
+use fleet::recorded::{FIRST, RecordedStores, SECOND};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
@@ -256,7 +256,7 @@ fn a_wal_that_rocksdb_deleted_is_not_a_loss() {
 #[test]
 fn a_bit_flip_in_the_wal_of_a_release_is_rejected() {
     for commit in [FIRST, SECOND] {
-        let recorded = Recorded::unpack(commit);
+        let recorded = RecordedStores::unpack(commit);
         let mut image = image_of(&recorded.store("server-2"));
         let wal = files_with(&image, ".log").pop().unwrap();
         let wal = image.get_mut(&wal).unwrap();

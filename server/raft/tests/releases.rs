@@ -6,8 +6,8 @@ mod fleet;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fleet::recorded::{FIRST, Recorded, SECOND, expected, objects};
-use fleet::{ANY_PORT, TIMEOUT, closed, create, txn, until, value};
+use fleet::recorded::{FIRST, RecordedStores, SECOND, expected, objects};
+use fleet::{ANY_PORT, TIMEOUT, create, txn, value, wait_until, wait_until_closed};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use trireme_raft::dial::Dialing;
@@ -64,14 +64,14 @@ struct Server {
 }
 
 struct Cluster {
-    recorded: Recorded,
+    recorded: RecordedStores,
     addresses: DialById,
     running: BTreeMap<u64, Server>,
 }
 
 impl Cluster {
     async fn new(commit: &'static str) -> Cluster {
-        let recorded = Recorded::unpack(commit);
+        let recorded = RecordedStores::unpack(commit);
         let mut addresses = BTreeMap::new();
         for id in recorded.ids.values() {
             let listener = TcpListener::bind(ANY_PORT).await.unwrap();
@@ -111,19 +111,19 @@ impl Cluster {
         server.stop.cancel();
         server.replica.shutdown().await;
         drop(server);
-        closed(&self.recorded.store(name)).await;
+        wait_until_closed(&self.recorded.store(name)).await;
     }
 
     fn any(&self) -> &Replica {
         &self.running.values().next().unwrap().replica
     }
 
-    async fn wait_for_version(&self, level: u32) {
+    async fn wait_for_version(&self, expected: u32) {
         for server in self.running.values() {
-            until(
+            wait_until(
                 &server.replica,
                 "the cluster version is finalized",
-                |status| status.cluster_version == level,
+                |status| status.cluster_version == expected,
             )
             .await;
         }
@@ -217,7 +217,7 @@ async fn a_server_without_support_for_the_cluster_version_is_not_added() {
     fleet.start(1).await;
     let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
     fleet.at(1).initialize(members).await.unwrap();
-    until(fleet.at(1), "cluster version 2 is finalized", |status| {
+    wait_until(fleet.at(1), "cluster version 2 is finalized", |status| {
         status.cluster_version == 2
     })
     .await;
@@ -240,7 +240,7 @@ async fn a_server_without_support_for_the_cluster_version_is_not_added() {
     fleet.start(2).await;
     let added = tokio::time::timeout(TIMEOUT, fleet.at(1).add_learner(2, second)).await;
     added.unwrap().unwrap();
-    until(fleet.at(2), "cluster version 2 is finalized", |status| {
+    wait_until(fleet.at(2), "cluster version 2 is finalized", |status| {
         status.cluster_version == 2
     })
     .await;

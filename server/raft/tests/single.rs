@@ -5,7 +5,7 @@ mod fleet;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fleet::{Fleet, TIMEOUT, create, prefix, put, txn, until, value};
+use fleet::{Fleet, TIMEOUT, create, prefix, put, txn, value, wait_until};
 use trireme_raft::{Member, ProposeError, Replica, ReplicaConfig, Timing};
 use trireme_state::{Command, RangeError, RangeRequest, Reply};
 
@@ -16,7 +16,7 @@ async fn start_single(fleet: &mut Fleet) {
         .initialize(BTreeMap::from([(1, fleet.members[&1].clone())]))
         .await
         .unwrap();
-    until(fleet.at(1), "leads", |status| status.leader == Some(1)).await;
+    wait_until(fleet.at(1), "leads", |status| status.leader == Some(1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -307,7 +307,7 @@ async fn a_full_disk_rejects_writes_and_recovers() {
         .unwrap();
     replica.propose(put("/a", "1")).await.unwrap();
     free.store(1 << 20, Ordering::SeqCst);
-    until(&replica, "the disk is full", |status| status.disk_full).await;
+    wait_until(&replica, "the disk is full", |status| status.disk_full).await;
     match replica.propose(put("/a", "2")).await {
         Err(ProposeError::DiskFull(reason)) => assert!(reason.contains("64 MiB"), "{reason}"),
         other => panic!("{other:?}"),
@@ -315,7 +315,7 @@ async fn a_full_disk_rejects_writes_and_recovers() {
     replica.read_barrier().await.unwrap();
     assert_eq!(value(&replica, "/a").unwrap(), "1");
     free.store(u64::MAX, Ordering::SeqCst);
-    until(&replica, "the disk has free space", |status| {
+    wait_until(&replica, "the disk has free space", |status| {
         !status.disk_full
     })
     .await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleet::{Fleet, TIMEOUT, create, prefix, put, txn, until, value};
+use fleet::{Fleet, TIMEOUT, create, prefix, put, txn, value, wait_until};
 use trireme_raft::{Member, ProposeError, Release, Replica, Timing, WatchBatch};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -64,7 +64,7 @@ async fn a_member_is_reachable_at_its_new_address() {
         fleet.leader().await;
         let old = fleet.members.remove(&moving).unwrap();
         // Occupy the server's old address.
-        let _taken = tokio::net::TcpListener::bind(&old.peer_address)
+        let _occupied = tokio::net::TcpListener::bind(&old.peer_address)
             .await
             .unwrap();
         fleet.start(moving).await;
@@ -101,9 +101,9 @@ async fn a_follower_far_behind_gets_a_snapshot() {
     };
     let mut fleet = Fleet::of_three(timing).await;
     let leader = fleet.leader().await;
-    let behind = (1..=3).find(|id| *id != leader).unwrap();
+    let lagging = (1..=3).find(|id| *id != leader).unwrap();
     fleet.at(leader).propose(put("/old", "gone")).await.unwrap();
-    fleet.kill(behind).await;
+    fleet.kill(lagging).await;
     for n in 0..300 {
         let value = vec![b'x'; 2000];
         fleet
@@ -112,34 +112,38 @@ async fn a_follower_far_behind_gets_a_snapshot() {
             .await
             .unwrap();
     }
-    until(fleet.at(leader), "the log is purged", |status| {
+    wait_until(fleet.at(leader), "the log is purged", |status| {
         status.purged_index > 200
     })
     .await;
-    fleet.start(behind).await;
-    until(fleet.at(behind), "a snapshot is installed", |status| {
+    fleet.start(lagging).await;
+    wait_until(fleet.at(lagging), "a snapshot is installed", |status| {
         status.snapshot_index > 200
     })
     .await;
     fleet.converged().await;
     assert_eq!(
-        fleet.at(behind).range(&prefix("/k")).unwrap().kvs.len(),
+        fleet.at(lagging).range(&prefix("/k")).unwrap().kvs.len(),
         100
     );
 
     // The installed snapshot survives a restart, and replication continues from it.
-    fleet.kill(behind).await;
-    fleet.start(behind).await;
-    fleet.at(behind).propose(put("/new", "here")).await.unwrap();
-    assert_eq!(value(fleet.at(behind), "/new").unwrap(), "here");
-    assert_eq!(value(fleet.at(behind), "/old").unwrap(), "gone");
+    fleet.kill(lagging).await;
+    fleet.start(lagging).await;
+    fleet
+        .at(lagging)
+        .propose(put("/new", "here"))
+        .await
+        .unwrap();
+    assert_eq!(value(fleet.at(lagging), "/new").unwrap(), "here");
+    assert_eq!(value(fleet.at(lagging), "/old").unwrap(), "gone");
     fleet.converged().await;
 
     // A new server also receives a snapshot.
     fleet.start(4).await;
     let member = fleet.members[&4].clone();
-    fleet.at(behind).add_learner(4, member).await.unwrap();
-    until(fleet.at(4), "a snapshot is installed", |status| {
+    fleet.at(lagging).add_learner(4, member).await.unwrap();
+    wait_until(fleet.at(4), "a snapshot is installed", |status| {
         status.snapshot_index > 200
     })
     .await;
@@ -168,12 +172,12 @@ async fn members_are_added_and_removed() {
         .add_learner(4, member.clone())
         .await
         .unwrap();
-    until(fleet.at(1), "the learner is a member", |status| {
+    wait_until(fleet.at(1), "the learner is a member", |status| {
         status.learners == [4]
     })
     .await;
     fleet.at(leader).promote(4).await.unwrap();
-    until(fleet.at(1), "there are four voters", |status| {
+    wait_until(fleet.at(1), "there are four voters", |status| {
         status.voters == [1, 2, 3, 4]
     })
     .await;
@@ -293,8 +297,8 @@ async fn a_watch_has_no_gaps_or_duplicates() {
         .unwrap()
         .unwrap();
     let revisions: Vec<u64> = seen.iter().map(|batch| batch.revision).collect();
-    let wanted: Vec<u64> = (2..=121).filter(|n| (n - 2) % 4 != 3).collect();
-    assert_eq!(revisions, wanted);
+    let expected: Vec<u64> = (2..=121).filter(|n| (n - 2) % 4 != 3).collect();
+    assert_eq!(revisions, expected);
     // A watch resumed from the middle on another replica returns the same events.
     let rest = collect(fleet.at(b), 50, 121).await;
     assert_eq!(
@@ -353,19 +357,19 @@ async fn a_leader_reports_unresponsive_peers() {
     let mut fleet = Fleet::of_three(timing).await;
     let leader = fleet.leader().await;
     let lost = (1..=3).find(|id| *id != leader).unwrap();
-    until(fleet.at(leader), "all peers have responded", |status| {
+    wait_until(fleet.at(leader), "all peers have responded", |status| {
         status.unresponsive.is_empty()
     })
     .await;
     fleet.kill(lost).await;
-    until(
+    wait_until(
         fleet.at(leader),
         "the killed peer is reported as unresponsive",
         |status| status.unresponsive == [lost],
     )
     .await;
     fleet.start(lost).await;
-    until(
+    wait_until(
         fleet.at(leader),
         "the restarted peer responds again",
         |status| status.unresponsive.is_empty(),

@@ -281,14 +281,14 @@ fn rejected(reason: String) -> Step {
 
 /// Validates a transaction. Both branches are checked, regardless of which one would run.
 fn validate(txn: &Txn) -> Result<(), String> {
-    for (what, count) in [
+    for (items, count) in [
         ("comparisons", txn.compare.len()),
         ("operations", txn.success.len()),
         ("operations", txn.failure.len()),
     ] {
         if count > MAX_TXN_OPERATIONS {
             return Err(format!(
-                "the transaction has {count} {what}; the limit is {MAX_TXN_OPERATIONS}"
+                "the transaction has {count} {items}; the limit is {MAX_TXN_OPERATIONS}"
             ));
         }
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use trireme_reference_model::store::Naive;
+use trireme_reference_model::store::NaiveStore;
 use trireme_state::{
     Command, Compare, MemoryView, Operation, OperationResult, Reply, Transition, Txn, apply,
     digest, meta,
@@ -59,7 +59,7 @@ proptest! {
     #[test]
     fn agrees_with_the_naive_model(commands in prop::collection::vec(command(), 0..60)) {
         let mut view = MemoryView::new();
-        let mut naive = Naive::default();
+        let mut naive = NaiveStore::default();
         for command in &commands {
             let applied = apply(&view, command).unwrap();
             view.write(applied.mutations);
@@ -141,12 +141,12 @@ fn compaction_leaves_nothing_behind() {
     assert_eq!(reply, Reply::Compacted { revision: 6002 });
     // Compaction is incremental: each following command deletes a bounded share.
     assert!(first > 1000, "{first}");
-    let mut left = first;
+    let mut remaining = first;
     for _ in 0..1000 {
-        left = run(put("c", "3")).1;
+        remaining = run(put("c", "3")).1;
     }
     // What remains: the metadata, `a`, `c`, and for `c` its 1,000 change records and 999 superseded versions.
-    assert_eq!(left, 3 + 1000 + 999);
+    assert_eq!(remaining, 3 + 1000 + 999);
     assert_eq!(meta(&view).unwrap().swept, 6002);
 }
 
@@ -199,7 +199,7 @@ fn operations_see_those_before_them() {
         panic!()
     };
     assert!(!reply.succeeded);
-    // An empty store is at revision 1.
+    // An empty store is at revision 1, so the first write is at revision 2.
     assert_eq!(reply.revision, 2);
     let OperationResult::Get { found: None } = &reply.results[0] else {
         panic!()

@@ -6,8 +6,8 @@
 //! Invariants:
 //! - A stream has at most one unacknowledged response per resource type. Changes in the meantime are coalesced into one
 //!   later response, so a slow client costs a few responses regardless of the rate of change.
-//! - Make before break: clusters, then endpoints, listeners and routes. A cluster is removed only after the client has
-//!   acknowledged listeners and routes that do not use it.
+//! - Updates are ordered make-before-break: clusters, then endpoints, listeners and routes. A cluster is removed only
+//!   after the client has acknowledged listeners and routes that do not use it.
 //! - Versions are content digests and are identical on all servers, so a client that reconnects to another server
 //!   receives only what differs.
 //!

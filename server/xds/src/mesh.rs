@@ -1,8 +1,8 @@
 //! The production xDS source: configuration that `trireme-mesh` generates from the cluster's objects.
 //!
-//! The informer passes object changes to [`MeshSource::apply`], which wakes the streams. Each stream generates what
-//! affects its workload only when it is ready to send, so work is done at most once per change and workload, and never
-//! for a client that cannot receive it.
+//! The informer passes object changes to [`MeshSource::apply`], which wakes the streams. A stream regenerates the
+//! affected resources of its workload only when it is ready to send. Work is therefore done at most once per change and
+//! workload, and never for a client that is not reading.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{
@@ -24,12 +24,13 @@ use trireme_xds::pb::envoy::config::core::v3::Node;
 use crate::source::{ChangeLog, Resource, Resources, Source, SourceError, View, Workload};
 
 /// Maximum number of invalidations retained for streams that have not caught up. A stream that is further behind
-/// regenerates all of its configuration. 1,024 batches are seconds of heavy churn.
+/// regenerates all of its configuration. Each invalidation covers one batch of object changes, so the limit holds a few
+/// seconds of history under heavy churn.
 const MAX_RETAINED_INVALIDATIONS: usize = 1024;
 
 /// The parameters for issuing a workload certificate.
 #[derive(Clone, PartialEq, Eq)]
-pub struct CertificateOrder {
+pub struct CertificateRequest {
     pub ca: SigningCa,
     pub identity: String,
     pub lifetime: Duration,
@@ -37,8 +38,8 @@ pub struct CertificateOrder {
     pub csr: Option<String>,
 }
 
-/// Issues a PEM certificate and private key. The key is empty if the order contains a CSR.
-pub type IssueFn = Box<dyn Fn(&CertificateOrder) -> Option<(Vec<u8>, Vec<u8>)> + Send + Sync>;
+/// Issues a PEM certificate and private key. The key is empty if the request contains a CSR.
+pub type IssueFn = Box<dyn Fn(&CertificateRequest) -> Option<(Vec<u8>, Vec<u8>)> + Send + Sync>;
 
 /// The authenticated client of a stream.
 pub struct Principal {
@@ -104,7 +105,7 @@ impl MeshSource {
             types: Types::SECRETS,
             ..Invalidation::default()
         };
-        self.announce(state.unwrap_or_else(PoisonError::into_inner), invalidation);
+        self.notify_streams(state.unwrap_or_else(PoisonError::into_inner), invalidation);
     }
 
     /// Applies a batch of changes atomically, wakes the streams, and returns the combined invalidation. Malformed
@@ -128,12 +129,12 @@ impl MeshSource {
             }
         }
         if !all.is_empty() {
-            self.announce(state, all.clone());
+            self.notify_streams(state, all.clone());
         }
         all
     }
 
-    fn announce(&self, mut state: RwLockWriteGuard<'_, State>, invalidation: Invalidation) {
+    fn notify_streams(&self, mut state: RwLockWriteGuard<'_, State>, invalidation: Invalidation) {
         state.generation += 1;
         let generation = state.generation;
         state.invalidations.push_back((generation, invalidation));
@@ -205,8 +206,8 @@ impl Source for MeshSource {
 }
 
 /// Returns true if the principal is authenticated as this workload. A pod's labels come from the API and never from the
-/// client. A client that claims a pod name in advance gets nothing of a pod that is later created under that name with
-/// another service account.
+/// client. If a client connects under a pod name before the pod exists, and the pod is later created with another
+/// service account, the client does not receive that pod's configuration.
 fn is_authenticated_as(
     mesh: &Mesh,
     workload: &MeshWorkload,
@@ -286,9 +287,9 @@ struct Generated {
     previous_listeners: Arc<Resources>,
     /// The CSR for the workload's most recent key.
     csr: Option<String>,
-    /// The workload's certificate and the order that it was issued for. A stream that does not renew it is closed
-    /// before it expires.
-    certificate: Option<(CertificateOrder, Arc<Resource>)>,
+    /// The workload's certificate and the request that it was issued for. If the client does not renew the certificate,
+    /// its stream is closed before the certificate expires.
+    certificate: Option<(CertificateRequest, Arc<Resource>)>,
 }
 
 impl ConnectedWorkload {
@@ -308,13 +309,13 @@ impl Workload for ConnectedWorkload {
         self.generated()
             .certificate
             .as_ref()
-            .map(|(order, _)| order.lifetime)
+            .map(|(issue_request, _)| issue_request.lifetime)
     }
 
     fn renew(&self, request: &str) {
-        let mut made = self.generated();
-        made.csr = Some(request.to_owned());
-        let secrets = made.logs.entry(Kind::Secret).or_default();
+        let mut generated = self.generated();
+        generated.csr = Some(request.to_owned());
+        let secrets = generated.logs.entry(Kind::Secret).or_default();
         secrets.record(trireme_mesh::mtls::WORKLOAD_CERT_SECRET.into());
     }
 
@@ -324,13 +325,13 @@ impl Workload for ConnectedWorkload {
             // A relist is in progress, so missing objects must not be treated as deleted.
             return;
         }
-        let mut made = self.generated();
-        made.catch_up(&state, &self.node, self.principal.as_ref());
+        let mut generated = self.generated();
+        generated.catch_up(&state, &self.node, self.principal.as_ref());
         visit(&mut WorkloadView {
             mesh: &state.mesh,
             issue: self.shared.issue.get(),
             principal: self.principal.as_ref(),
-            generated: &mut made,
+            generated: &mut generated,
             scope: None,
         });
     }
@@ -428,22 +429,22 @@ impl WorkloadView<'_> {
     /// Returns the workload's own certificate, issuing a new one if needed.
     fn workload_certificate(&mut self) -> Option<Arc<Resource>> {
         let (ca, identity) = self.mesh.identity(&self.generated.workload)?;
-        let order = CertificateOrder {
+        let issue_request = CertificateRequest {
             ca: ca.clone(),
             identity,
             lifetime: self.mesh.view().mesh.certificate_lifetime(),
             csr: self.generated.csr.clone(),
         };
-        if let Some((existing, made)) = &self.generated.certificate
-            && *existing == order
+        if let Some((existing, secret)) = &self.generated.certificate
+            && *existing == issue_request
         {
-            return Some(made.clone());
+            return Some(secret.clone());
         }
-        let (certificate, key) = self.issue?(&order)?;
-        let made = trireme_mesh::secret::workload_certificate(&certificate, &key);
-        let made = Arc::new(resource_of(Kind::Secret, made));
-        self.generated.certificate = Some((order, made.clone()));
-        Some(made)
+        let (certificate, key) = self.issue?(&issue_request)?;
+        let secret = trireme_mesh::secret::workload_certificate(&certificate, &key);
+        let secret = Arc::new(resource_of(Kind::Secret, secret));
+        self.generated.certificate = Some((issue_request, secret.clone()));
+        Some(secret)
     }
 
     fn generate_table(&self, kind: Kind, before: &Arc<Resources>) -> Arc<Resources> {

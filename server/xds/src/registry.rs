@@ -18,7 +18,7 @@ pub enum KindState {
     /// The workload has not yet ACKed or NACKed the last response.
     Stale,
     /// The workload NACKed the last response and keeps its previous configuration.
-    Refused,
+    Nacked,
 }
 
 impl KindState {
@@ -28,7 +28,7 @@ impl KindState {
             KindState::NotSent => "NOT SENT",
             KindState::Synced => "SYNCED",
             KindState::Stale => "STALE",
-            KindState::Refused => "NACK",
+            KindState::Nacked => "NACK",
         }
     }
 }

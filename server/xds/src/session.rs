@@ -59,8 +59,9 @@ pub struct Session {
     routes: Subscription,
     secrets: Subscription,
     last_nonce: u64,
-    /// Listeners and routes wait until cluster responses up to this nonce are acknowledged. They wait longer only for
-    /// new clusters, so that constantly changing clusters cannot starve them.
+    /// Listeners and routes are held back until the cluster responses up to this nonce are acknowledged. A later
+    /// cluster response holds them back only if it adds clusters, so that constantly changing clusters cannot starve
+    /// them.
     barrier: Option<u64>,
     /// True if the client reported clusters that it has from an earlier stream.
     resumed: bool,
@@ -90,7 +91,7 @@ impl Session {
         let Some(kind) = Kind::from_type_url(&request.type_url) else {
             return Ok(());
         };
-        let subscription = self.of_mut(kind);
+        let subscription = self.subscription_mut(kind);
         if request.response_nonce.is_empty() {
             // This is the client's first request for this type, or it has restarted its subscription.
             subscription.in_flight = None;
@@ -116,7 +117,7 @@ impl Session {
             return Ok(());
         };
         self.resumed |= kind == Kind::Cluster && !request.initial_resource_versions.is_empty();
-        let subscription = self.of_mut(kind);
+        let subscription = self.subscription_mut(kind);
         if !request.response_nonce.is_empty() {
             let nack = request.error_detail.as_ref().map(nack_message);
             subscription.on_ack(nonce(&request.response_nonce)?, nack);
@@ -145,10 +146,10 @@ impl Session {
                 held_back = true;
                 break;
             }
-            if self.of(kind).in_flight.is_some() {
+            if self.subscription(kind).in_flight.is_some() {
                 continue;
             }
-            let change = self.of(kind).change(view, false);
+            let change = self.subscription(kind).change(view, false);
             if let Some(response) = self.send(kind, view, change) {
                 return Some(response);
             }
@@ -157,9 +158,9 @@ impl Session {
             return None;
         }
         self.barrier = None;
-        let unused = self.listeners.is_settled() && self.routes.is_settled();
-        let known = self.listeners.requested || !self.resumed;
-        if self.clusters.in_flight.is_none() && unused && known {
+        let references_settled = self.listeners.is_settled() && self.routes.is_settled();
+        let listeners_known = self.listeners.requested || !self.resumed;
+        if self.clusters.in_flight.is_none() && references_settled && listeners_known {
             let change = self.clusters.change(view, true);
             return self.send(Kind::Cluster, view, change);
         }
@@ -169,7 +170,7 @@ impl Session {
     fn send(&mut self, kind: Kind, view: &mut dyn View, change: Change) -> Option<Response> {
         let state_of_the_world = self.protocol == Protocol::StateOfTheWorld;
         let nonce = self.last_nonce + 1;
-        let subscription = self.of_mut(kind);
+        let subscription = self.subscription_mut(kind);
         let should_send = if state_of_the_world && !kind.is_complete() {
             // For these types, the state-of-the-world protocol cannot express that a resource is absent.
             !change.changed.is_empty()
@@ -226,7 +227,8 @@ impl Session {
             if sent.nonce <= barrier || sent.adds {
                 return true;
             }
-            // Clusters added since then cannot be sent yet, and routes may already point to them.
+            // Clusters that were added after the in-flight response cannot be sent yet, but routes may already point to
+            // them.
             let next = self.clusters.change(view, false);
             if self.clusters.adds(&next) {
                 return true;
@@ -239,11 +241,13 @@ impl Session {
     pub fn status(&self) -> Vec<KindStatus> {
         let subscribed = Kind::ALL
             .into_iter()
-            .filter(|kind| self.of(*kind).requested);
-        subscribed.map(|kind| self.of(kind).status()).collect()
+            .filter(|kind| self.subscription(*kind).requested);
+        subscribed
+            .map(|kind| self.subscription(kind).status())
+            .collect()
     }
 
-    fn of(&self, kind: Kind) -> &Subscription {
+    fn subscription(&self, kind: Kind) -> &Subscription {
         match kind {
             Kind::Cluster => &self.clusters,
             Kind::Endpoint => &self.endpoints,
@@ -253,7 +257,7 @@ impl Session {
         }
     }
 
-    fn of_mut(&mut self, kind: Kind) -> &mut Subscription {
+    fn subscription_mut(&mut self, kind: Kind) -> &mut Subscription {
         match kind {
             Kind::Cluster => &mut self.clusters,
             Kind::Endpoint => &mut self.endpoints,
@@ -277,7 +281,7 @@ impl Subscription {
 
     fn status(&self) -> KindStatus {
         let state = match (self.rejected(), self.in_flight, self.acknowledged()) {
-            (Some(_), _, _) => KindState::Refused,
+            (Some(_), _, _) => KindState::Nacked,
             (None, Some(_), _) => KindState::Stale,
             (None, None, Some(_)) => KindState::Synced,
             (None, None, None) => KindState::NotSent,

@@ -116,7 +116,7 @@ pub trait Workload: Send + Sync + 'static {
 }
 
 /// Maximum number of changed names retained per type. A stream that is further behind compares all of its
-/// subscriptions. 4,096 names are 64 KB of pointers and a second of heavy churn.
+/// subscriptions. 4,096 names take 64 KB of pointers and hold about one second of history under heavy churn.
 const MAX_RETAINED_CHANGES: usize = 4096;
 
 /// A bounded log of recently changed resource names.
@@ -270,16 +270,16 @@ impl StaticSource {
             }
         }
         drop(tables);
-        self.announce();
+        self.notify_streams();
     }
 
     /// Sets or removes one route configuration, endpoint resource or secret.
     pub fn set_one(&self, kind: Kind, name: &str, resource: Option<Resource>) {
         self.lock().set(kind, name, resource.map(Arc::new));
-        self.announce();
+        self.notify_streams();
     }
 
-    fn announce(&self) {
+    fn notify_streams(&self) {
         self.shared
             .changes
             .send_modify(|generation| *generation += 1);

@@ -8,8 +8,8 @@ use twox_hash::XxHash64;
 
 use crate::source::{Resource, Resources, View};
 
-/// Maximum number of names that a client may subscribe to per type. A proxy names each of its clusters once, so 65,536
-/// is far more than a mesh has services, and it bounds a stream's state to a few MB.
+/// Maximum number of names that a client may subscribe to per type. A proxy subscribes to about one name per cluster,
+/// so 65,536 is far more than a real mesh needs. The limit bounds a stream's state to a few MB.
 pub(crate) const MAX_NAMES: usize = 65_536;
 /// Maximum stored length of a NACK message, enough for the resource, the field and the reason.
 const MAX_NACK_BYTES: usize = 2048;
@@ -25,7 +25,7 @@ pub(crate) struct InFlight {
 
 /// The client's state for one resource name.
 #[derive(Clone, Debug)]
-enum Held {
+enum ClientResource {
     /// The client has this version. The resource itself is kept if it is a cluster that was sent on this stream.
     Present(u64, Option<Arc<Resource>>),
     /// The client has been notified that the resource does not exist.
@@ -61,11 +61,11 @@ pub(crate) struct Subscription {
     kind: Kind,
     pub requested: bool,
     pub wildcard: bool,
-    /// True once the client has named any resource. From then on, an empty list means no resources instead of a
-    /// wildcard.
-    named: bool,
+    /// True once the client has subscribed to any resource by name. From then on, an empty list means no resources
+    /// instead of a wildcard.
+    has_named_resources: bool,
     names: BTreeSet<Arc<str>>,
-    held: BTreeMap<Arc<str>, Held>,
+    client_resources: BTreeMap<Arc<str>, ClientResource>,
     /// Names to send even if the client already has them, because they were just requested or their cluster changed.
     due: BTreeSet<Arc<str>>,
     /// True if a response must be sent even if it is empty.
@@ -96,9 +96,9 @@ impl Subscription {
             kind,
             requested: false,
             wildcard: false,
-            named: false,
+            has_named_resources: false,
             names: BTreeSet::new(),
-            held: BTreeMap::new(),
+            client_resources: BTreeMap::new(),
             due: BTreeSet::new(),
             response_due: false,
             in_flight: None,
@@ -119,9 +119,11 @@ impl Subscription {
         let first = !self.requested;
         self.requested = true;
         let explicit = names.iter().any(|name| name == "*");
-        // For types with a legacy wildcard, an empty list means all resources until the client has named one.
-        let wildcard = explicit || names.is_empty() && !self.named && self.kind.is_complete();
-        self.named |= !names.is_empty();
+        // For types with a legacy wildcard, an empty list means all resources until the client has subscribed to a
+        // resource by name.
+        let wildcard =
+            explicit || names.is_empty() && !self.has_named_resources && self.kind.is_complete();
+        self.has_named_resources |= !names.is_empty();
         let names: BTreeSet<Arc<str>> = names
             .iter()
             .filter(|name| *name != "*")
@@ -133,7 +135,7 @@ impl Subscription {
         self.wildcard = wildcard;
         self.names = names;
         if self.stale {
-            self.drop_unwanted();
+            self.drop_unsubscribed();
         }
         // For clusters and listeners, the response is also how the client learns that a resource does not exist.
         self.response_due |= self.kind.is_complete() && (first || added);
@@ -152,7 +154,7 @@ impl Subscription {
                 self.wildcard = true;
                 continue;
             }
-            self.named = true;
+            self.has_named_resources = true;
             let name: Arc<str> = name.as_str().into();
             // Subscribing again requests that the resource be resent.
             self.due.insert(name.clone());
@@ -162,13 +164,13 @@ impl Subscription {
             if name == "*" {
                 self.stale |= self.wildcard;
                 self.wildcard = false;
-                self.drop_unwanted();
+                self.drop_unsubscribed();
                 continue;
             }
             self.names.remove(name.as_str());
-            let held = self.untrack(name);
-            if self.wildcard && held {
-                // The wildcard still covers it, so the client must be sent the resource or its removal.
+            let tracked = self.untrack(name);
+            if self.wildcard && tracked {
+                // The wildcard still covers this name, so the client must be sent the resource or its removal.
                 self.due.insert(name.as_str().into());
             } else {
                 self.due.remove(name.as_str());
@@ -182,31 +184,32 @@ impl Subscription {
         let mut versions: Vec<_> = versions.into_iter().collect();
         versions.sort_unstable_by_key(|(name, _)| *name);
         for (name, version) in versions {
-            // A version in another format never matches one of this server's, so the resource is resent.
+            // A version that is not a hexadecimal digest never matches one of this server's versions, so the resource
+            // is resent.
             let version = u64::from_str_radix(version, 16).unwrap_or(0);
             let name = self
                 .due
                 .take(name.as_str())
                 .unwrap_or_else(|| name.as_str().into());
-            self.hold(name, Held::Present(version, None));
+            self.track(name, ClientResource::Present(version, None));
         }
         self.stale = true;
     }
 
     /// Resends a resource even if the client has it, because its cluster changed and is warming.
     pub fn resend(&mut self, name: &Arc<str>) {
-        if self.is_wanted(name) {
+        if self.is_subscribed(name) {
             self.due.insert(name.clone());
         }
     }
 
     /// Handles an ACK or NACK. Returns false if the nonce is not that of the in-flight response.
-    pub fn on_ack(&mut self, nonce: u64, refused: Option<String>) -> bool {
+    pub fn on_ack(&mut self, nonce: u64, nack_message: Option<String>) -> bool {
         let Some(sent) = self.in_flight.filter(|sent| sent.nonce == nonce) else {
             return false;
         };
         self.in_flight = None;
-        match refused {
+        match nack_message {
             Some(mut text) => {
                 if text.len() > MAX_NACK_BYTES {
                     let mut end = (0..=MAX_NACK_BYTES).rev();
@@ -246,7 +249,7 @@ impl Subscription {
                 let all = view.all(self.kind).filter(|_| self.wildcard);
                 let mut names: BTreeSet<&Arc<str>> = self.names.iter().chain(&self.due).collect();
                 if let Some(all) = &all {
-                    self.differing(all, &mut names);
+                    self.add_differing_names(all, &mut names);
                 }
                 for name in names {
                     self.compare(name, view, &mut change);
@@ -261,31 +264,32 @@ impl Subscription {
 
     /// Adds the names for which the client's version differs from the current one. Both maps are sorted, so they are
     /// merged without lookups.
-    fn differing<'a>(&'a self, all: &'a Resources, names: &mut BTreeSet<&'a Arc<str>>) {
-        let mut held = self.held.iter().peekable();
-        for (name, now) in all {
-            while let Some((deleted, _)) = held.next_if(|(other, _)| *other < name) {
+    fn add_differing_names<'a>(&'a self, all: &'a Resources, names: &mut BTreeSet<&'a Arc<str>>) {
+        let mut tracked = self.client_resources.iter().peekable();
+        for (name, current) in all {
+            while let Some((deleted, _)) = tracked.next_if(|(other, _)| *other < name) {
                 names.insert(deleted);
             }
-            match held.next_if(|(other, _)| *other == name) {
-                Some((_, Held::Present(version, _))) if *version == now.version => {}
+            match tracked.next_if(|(other, _)| *other == name) {
+                Some((_, ClientResource::Present(version, _))) if *version == current.version => {}
                 _ => drop(names.insert(name)),
             }
         }
-        names.extend(held.map(|(deleted, _)| deleted));
+        names.extend(tracked.map(|(deleted, _)| deleted));
     }
 
     fn compare(&self, name: &Arc<str>, view: &mut dyn View, change: &mut Change) {
-        let now = view.get(self.kind, name);
+        let current = view.get(self.kind, name);
         let due = self.due.contains(name);
-        match (now, self.held.get(name)) {
-            (Some(now), Some(Held::Present(version, _))) if now.version == *version && !due => {}
-            (Some(now), _) => change.changed.push(now),
-            (None, Some(Held::Present(..))) if self.kind == Kind::Cluster => {
+        match (current, self.client_resources.get(name)) {
+            (Some(current), Some(ClientResource::Present(version, _)))
+                if current.version == *version && !due => {}
+            (Some(current), _) => change.changed.push(current),
+            (None, Some(ClientResource::Present(..))) if self.kind == Kind::Cluster => {
                 change.withdrawn.push(name.clone());
             }
-            (None, Some(Held::Present(..))) => change.removed.push(name.clone()),
-            (None, Some(Held::Absent)) if !due => {}
+            (None, Some(ClientResource::Present(..))) => change.removed.push(name.clone()),
+            (None, Some(ClientResource::Absent)) if !due => {}
             (None, _) => {
                 if due || self.names.contains(name) {
                     change.removed.push(name.clone());
@@ -299,7 +303,9 @@ impl Subscription {
             return Candidates::All;
         }
         match (&self.last_compared, view.all(self.kind)) {
-            (Some(LastCompared::All(seen)), Some(now)) if Arc::ptr_eq(seen, &now) => {
+            (Some(LastCompared::All(previous)), Some(current))
+                if Arc::ptr_eq(previous, &current) =>
+            {
                 // Nothing changed, but deferred removals must be checked again.
                 if self.has_deferred_removals {
                     Candidates::All
@@ -307,11 +313,11 @@ impl Subscription {
                     Candidates::Names(BTreeSet::new())
                 }
             }
-            (Some(LastCompared::Generation(seen)), None) => {
-                match view.changed_since(self.kind, *seen) {
+            (Some(LastCompared::Generation(previous)), None) => {
+                match view.changed_since(self.kind, *previous) {
                     Some(names) => {
-                        let wanted = names.into_iter().filter(|name| self.is_wanted(name));
-                        Candidates::Names(wanted.collect())
+                        let subscribed = names.into_iter().filter(|name| self.is_subscribed(name));
+                        Candidates::Names(subscribed.collect())
                     }
                     None => Candidates::All,
                 }
@@ -323,32 +329,34 @@ impl Subscription {
     /// Returns the content of a state-of-the-world response for clusters or listeners: all subscribed resources, plus
     /// clusters whose removal is deferred.
     pub fn full_state(&self, view: &mut dyn View, change: &Change) -> Vec<Arc<Resource>> {
-        let mut whole: BTreeMap<Arc<str>, Arc<Resource>> = BTreeMap::new();
+        let mut resources: BTreeMap<Arc<str>, Arc<Resource>> = BTreeMap::new();
         for name in &change.withdrawn {
-            if let Some(Held::Present(_, Some(resource))) = self.held.get(name) {
-                whole.insert(name.clone(), resource.clone());
+            if let Some(ClientResource::Present(_, Some(resource))) =
+                self.client_resources.get(name)
+            {
+                resources.insert(name.clone(), resource.clone());
             }
         }
         match view.all(self.kind) {
             Some(all) if self.wildcard => {
-                whole.extend(all.iter().map(|(name, one)| (name.clone(), one.clone())));
+                resources.extend(all.iter().map(|(name, one)| (name.clone(), one.clone())));
             }
             _ => {
                 for name in &self.names {
                     if let Some(resource) = view.get(self.kind, name) {
-                        whole.insert(name.clone(), resource);
+                        resources.insert(name.clone(), resource);
                     }
                 }
             }
         }
-        whole.into_values().collect()
+        resources.into_values().collect()
     }
 
     /// Returns true if `change` contains a resource that is new to the client.
     pub fn adds(&self, change: &Change) -> bool {
-        let held = |one: &Arc<Resource>| self.held.get(&one.name);
+        let tracked = |one: &Arc<Resource>| self.client_resources.get(&one.name);
         let mut changed = change.changed.iter();
-        changed.any(|one| !matches!(held(one), Some(Held::Present(..))))
+        changed.any(|one| !matches!(tracked(one), Some(ClientResource::Present(..))))
     }
 
     /// Records that `change`, computed from `view`, is being sent with `nonce`.
@@ -356,12 +364,15 @@ impl Subscription {
         let adds = self.adds(change);
         for resource in &change.changed {
             // Only clusters are kept, because they may be resent while their removal is deferred.
-            let kept = (self.kind == Kind::Cluster).then(|| resource.clone());
-            self.hold(resource.name.clone(), Held::Present(resource.version, kept));
+            let cluster = (self.kind == Kind::Cluster).then(|| resource.clone());
+            self.track(
+                resource.name.clone(),
+                ClientResource::Present(resource.version, cluster),
+            );
         }
         for name in &change.removed {
             if self.names.contains(name) {
-                self.hold(name.clone(), Held::Absent);
+                self.track(name.clone(), ClientResource::Absent);
             } else {
                 self.untrack(name);
             }
@@ -398,7 +409,7 @@ impl Subscription {
     pub fn mark_absent(&mut self, change: &Change) {
         for name in &change.removed {
             if self.names.contains(name) {
-                self.hold(name.clone(), Held::Absent);
+                self.track(name.clone(), ClientResource::Absent);
             } else {
                 self.untrack(name);
             }
@@ -442,36 +453,36 @@ impl Subscription {
         self.names.len()
     }
 
-    fn is_wanted(&self, name: &str) -> bool {
+    fn is_subscribed(&self, name: &str) -> bool {
         self.names.contains(name) || self.wildcard
     }
 
-    fn drop_unwanted(&mut self) {
+    fn drop_unsubscribed(&mut self) {
         if self.wildcard {
             return;
         }
-        let unwanted: Vec<Arc<str>> = self
-            .held
+        let unsubscribed: Vec<Arc<str>> = self
+            .client_resources
             .keys()
             .filter(|name| !self.names.contains(*name))
             .cloned()
             .collect();
-        for name in unwanted {
+        for name in unsubscribed {
             self.untrack(&name);
         }
         self.due.retain(|name| self.names.contains(name));
     }
 
-    fn hold(&mut self, name: Arc<str>, held: Held) {
-        match held {
+    fn track(&mut self, name: Arc<str>, tracked: ClientResource) {
+        match tracked {
             // A rejected resource that is resent remains rejected until the client ACKs it.
-            Held::Present(version, _) => {
+            ClientResource::Present(version, _) => {
                 self.digest = self.digest.wrapping_add(digest(&name, version));
                 self.count += 1;
             }
-            Held::Absent => self.clear_rejection(&name),
+            ClientResource::Absent => self.clear_rejection(&name),
         }
-        if let Some(before) = self.held.insert(name.clone(), held) {
+        if let Some(before) = self.client_resources.insert(name.clone(), tracked) {
             self.uncount(&name, &before);
         }
     }
@@ -479,7 +490,7 @@ impl Subscription {
     /// Removes a name from the client's state. Returns true if it was tracked.
     fn untrack(&mut self, name: &str) -> bool {
         self.clear_rejection(name);
-        let before = self.held.remove(name);
+        let before = self.client_resources.remove(name);
         before.inspect(|it| self.uncount(name, it)).is_some()
     }
 
@@ -490,8 +501,8 @@ impl Subscription {
         }
     }
 
-    fn uncount(&mut self, name: &str, held: &Held) {
-        if let Held::Present(version, _) = held {
+    fn uncount(&mut self, name: &str, tracked: &ClientResource) {
+        if let ClientResource::Present(version, _) = tracked {
             self.digest = self.digest.wrapping_sub(digest(name, *version));
             self.count -= 1;
         }

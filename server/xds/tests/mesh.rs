@@ -19,8 +19,8 @@ use trireme_xds_server::session::Protocol;
 use trireme_xds_server::{MeshSource, Resource, Source, Workload};
 
 fn kind(name: &str) -> &'static kinds::Kind {
-    let mut known = Mesh::watched().iter().copied();
-    known
+    let mut watched = Mesh::watched().iter().copied();
+    watched
         .find(|kind| kind.kind() == name)
         .expect("the kind should be watched")
 }
@@ -150,7 +150,7 @@ impl Objects {
 }
 
 /// Returns the names that a cluster or listener refers to, using the proxy's parser.
-fn refers(resource: &Resource) -> Vec<String> {
+fn references(resource: &Resource) -> Vec<String> {
     match parse::resource(&resource.body).expect("the proxy should accept the generated resource") {
         parse::Parsed::Cluster(cluster) if cluster.kind == ClusterKind::Eds => {
             vec![cluster.endpoints_name().to_string()]
@@ -221,7 +221,7 @@ proptest! {
         let mut objects = Objects::new();
         let workload = objects.source.workload(&node()).expect("the source should accept the node");
         let mut clients = [Protocol::Delta, Protocol::StateOfTheWorld]
-            .map(|protocol| Client::reading(protocol, refers));
+            .map(|protocol| Client::with_references(protocol, references));
         for client in &mut clients {
             client.connect();
         }
@@ -251,7 +251,7 @@ proptest! {
         for client in &mut clients {
             drain(client, &workload);
             for kind in [Kind::Cluster, Kind::Listener, Kind::Route, Kind::Endpoint] {
-                prop_assert_eq!(client.held(kind), objects.from_scratch(kind, client), "{}", kind);
+                prop_assert_eq!(client.resources(kind), objects.from_scratch(kind, client), "{}", kind);
             }
         }
     }
@@ -269,7 +269,7 @@ fn endpoint_change_sends_only_that_service() {
         .source
         .workload(&node())
         .expect("the source should accept the node");
-    let mut client = Client::reading(Protocol::Delta, refers);
+    let mut client = Client::with_references(Protocol::Delta, references);
     client.connect();
     drain(&mut client, &workload);
     for object in service(2, 3) {

@@ -17,8 +17,8 @@ use trireme_xds_server::session::Protocol;
 use trireme_xds_server::{MeshSource, Resource, Source, Workload};
 
 fn kind(name: &str) -> &'static kinds::Kind {
-    let mut known = Mesh::watched().iter().copied();
-    known
+    let mut watched = Mesh::watched().iter().copied();
+    watched
         .find(|kind| kind.kind() == name)
         .expect("the kind should be watched")
 }
@@ -87,7 +87,7 @@ fn virtual_service(weight: u32) -> Value {
     })
 }
 
-fn refers(resource: &Resource) -> Vec<String> {
+fn references(resource: &Resource) -> Vec<String> {
     use trireme_proxy_core::config::{ClusterKind, Filter, RouteSource};
     match parse::resource(&resource.body).expect("valid") {
         parse::Parsed::Cluster(cluster) if cluster.kind == ClusterKind::Eds => {
@@ -122,7 +122,7 @@ fn members(source: &MeshSource, count: usize) -> Vec<Member> {
             ..Node::default()
         };
         let mut member = Member {
-            client: Client::reading(Protocol::Delta, refers),
+            client: Client::with_references(Protocol::Delta, references),
             workload: source
                 .workload(&node)
                 .expect("the source should accept the node"),
@@ -170,8 +170,8 @@ fn endpoint_change(services: usize) -> Duration {
 #[test]
 fn endpoint_change_cost_is_independent_of_service_count() {
     // Take the minimum, because other load on the machine can only add time.
-    let least = |services| (0..3).map(|_| endpoint_change(services)).min().unwrap();
-    let (few, many) = (least(100), least(2000));
+    let fastest = |services| (0..3).map(|_| endpoint_change(services)).min().unwrap();
+    let (few, many) = (fastest(100), fastest(2000));
     println!(
         "endpoint change for one unscoped workload: {few:?} at 100 services, {many:?} at 2,000 ({:.2}x)",
         many.as_secs_f64() / few.as_secs_f64()

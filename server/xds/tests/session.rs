@@ -35,10 +35,16 @@ fn client_receives_exactly_what_it_needs() {
         let mut client = Client::new(protocol);
         client.connect();
         client.drain(&mut world);
-        assert_eq!(client.held(Kind::Cluster), world.expected(Kind::Cluster));
-        assert_eq!(client.held(Kind::Listener), world.expected(Kind::Listener));
-        assert_eq!(client.held(Kind::Route), world.expected(Kind::Route));
-        let endpoints = client.held(Kind::Endpoint);
+        assert_eq!(
+            client.resources(Kind::Cluster),
+            world.expected(Kind::Cluster)
+        );
+        assert_eq!(
+            client.resources(Kind::Listener),
+            world.expected(Kind::Listener)
+        );
+        assert_eq!(client.resources(Kind::Route), world.expected(Kind::Route));
+        let endpoints = client.resources(Kind::Endpoint);
         assert_eq!(endpoints.keys().collect::<Vec<_>>(), ["a", "b"]);
         assert!(
             client.next(&mut world).is_none(),
@@ -110,7 +116,10 @@ fn clusters_are_added_before_and_removed_after_routes() {
             .map(|one| one.kind)
             .collect();
         assert_eq!(kinds, [Kind::Endpoint, Kind::Route, Kind::Cluster]);
-        assert_eq!(client.held(Kind::Cluster), world.expected(Kind::Cluster));
+        assert_eq!(
+            client.resources(Kind::Cluster),
+            world.expected(Kind::Cluster)
+        );
     }
 }
 
@@ -222,7 +231,10 @@ fn slow_client_has_one_response_in_flight_per_type() {
             2,
             "{protocol:?}: intermediate changes should be coalesced"
         );
-        assert_eq!(client.held(Kind::Endpoint), world.expected(Kind::Endpoint));
+        assert_eq!(
+            client.resources(Kind::Endpoint),
+            world.expected(Kind::Endpoint)
+        );
     }
 }
 
@@ -239,7 +251,7 @@ fn nack_is_recorded_and_not_resent() {
         client.receive(&response, Some("virtual_hosts[0]: no"));
         assert!(client.next(&mut world).is_none(), "{protocol:?}");
         let status = client.status(Kind::Route);
-        assert_eq!(status.state, KindState::Refused);
+        assert_eq!(status.state, KindState::Nacked);
         assert_eq!(status.error, "virtual_hosts[0]: no");
         assert_eq!(
             status.version, before,
@@ -251,12 +263,15 @@ fn nack_is_recorded_and_not_resent() {
         for response in client.exchange(&mut world, |kind| (kind == Kind::Route).then_some("no")) {
             assert!(response.removed.is_empty(), "{response:?}");
         }
-        assert!(client.held(Kind::Cluster).contains_key("a"));
+        assert!(client.resources(Kind::Cluster).contains_key("a"));
         world.set_route("r0", "b");
         client.drain(&mut world);
         assert_eq!(client.status(Kind::Route).state, KindState::Synced);
         assert_eq!(client.status(Kind::Route).error, "");
-        assert_eq!(client.held(Kind::Cluster), world.expected(Kind::Cluster));
+        assert_eq!(
+            client.resources(Kind::Cluster),
+            world.expected(Kind::Cluster)
+        );
     }
 }
 
@@ -272,13 +287,19 @@ fn nack_persists_while_other_routes_are_acked() {
         // The client still has the old `r0`, which points to `a`.
         world.set_route_text("r1", "b", "another text");
         client.drain(&mut world);
-        assert_eq!(client.status(Kind::Route).state, KindState::Refused);
+        assert_eq!(client.status(Kind::Route).state, KindState::Nacked);
         assert_eq!(client.status(Kind::Route).error, "no");
-        assert!(client.held(Kind::Cluster).contains_key("a"), "{protocol:?}");
+        assert!(
+            client.resources(Kind::Cluster).contains_key("a"),
+            "{protocol:?}"
+        );
         // Removing the route also removes its cluster and clears the NACK.
         world.remove_route("r0");
         client.drain(&mut world);
-        assert_eq!(client.held(Kind::Cluster), world.expected(Kind::Cluster));
+        assert_eq!(
+            client.resources(Kind::Cluster),
+            world.expected(Kind::Cluster)
+        );
         assert_eq!(client.status(Kind::Route).state, KindState::Synced);
     }
 }
@@ -301,7 +322,11 @@ fn reconnect_sends_only_differences() {
     let sent: Vec<&str> = again.iter().flat_map(names).collect();
     assert_eq!(sent, ["b", "r0"]);
     for kind in [Kind::Cluster, Kind::Listener, Kind::Route, Kind::Endpoint] {
-        assert_eq!(client.held(kind), world.needed(kind, &client), "{kind}");
+        assert_eq!(
+            client.resources(kind),
+            world.needed(kind, &client),
+            "{kind}"
+        );
     }
 }
 
@@ -318,7 +343,7 @@ fn missing_resource_is_reported_once() {
     };
     session
         .on_delta(&request(&["a", "absent"], &[], ""))
-        .expect("valid");
+        .expect("the request should be valid");
     let sent = world
         .next(&mut session)
         .expect("expected a response for both names");
@@ -326,15 +351,19 @@ fn missing_resource_is_reported_once() {
     assert_eq!(sent.removed, ["absent".into()]);
     session
         .on_delta(&request(&[], &[], &sent.nonce.to_string()))
-        .expect("valid");
+        .expect("the request should be valid");
     assert!(world.next(&mut session).is_none());
     // Subscribing again requests that the resource be resent.
-    session.on_delta(&request(&["a"], &[], "")).expect("valid");
-    let sent = world.next(&mut session).expect("again");
+    session
+        .on_delta(&request(&["a"], &[], ""))
+        .expect("the request should be valid");
+    let sent = world
+        .next(&mut session)
+        .expect("expected the resource to be resent");
     assert_eq!(names(&sent), ["a"]);
     session
         .on_delta(&request(&[], &["a"], &sent.nonce.to_string()))
-        .expect("valid");
+        .expect("the request should be valid");
     world.set_endpoints("a", 9);
     assert!(
         world.next(&mut session).is_none(),
@@ -362,26 +391,34 @@ fn supports_explicit_and_legacy_wildcards() {
     };
     // An empty list is the legacy wildcard.
     let mut session = Session::new(Protocol::StateOfTheWorld);
-    session.on_request(&request(&[], 0)).expect("valid");
-    let sent = world.next(&mut session).expect("all");
+    session
+        .on_request(&request(&[], 0))
+        .expect("the request should be valid");
+    let sent = world
+        .next(&mut session)
+        .expect("expected a response with all clusters");
     assert_eq!(names(&sent), ["a", "b"]);
-    // Naming a resource ends the legacy wildcard, so a later empty list subscribes to nothing.
+    // Subscribing to a resource by name ends the legacy wildcard, so a later empty list subscribes to nothing.
     session
         .on_request(&request(&["b"], sent.nonce))
-        .expect("valid");
-    let sent = world.next(&mut session).expect("one");
+        .expect("the request should be valid");
+    let sent = world
+        .next(&mut session)
+        .expect("expected a response with cluster b");
     assert_eq!(names(&sent), ["b"]);
     session
         .on_request(&request(&[], sent.nonce))
-        .expect("valid");
+        .expect("the request should be valid");
     assert!(world.next(&mut session).is_none());
     world.set_cluster("b", 7);
     assert!(world.next(&mut session).is_none());
     // An explicit `*` works together with a name that does not exist.
     session
         .on_request(&request(&["*", "absent"], sent.nonce))
-        .expect("valid");
-    let sent = world.next(&mut session).expect("all");
+        .expect("the request should be valid");
+    let sent = world
+        .next(&mut session)
+        .expect("expected a response with all clusters");
     assert_eq!(names(&sent), ["a", "b"]);
 }
 
@@ -395,21 +432,23 @@ fn stale_nonces_are_ignored() {
         response_nonce: nonce.into(),
         ..DiscoveryRequest::default()
     };
-    session.on_request(&request(&["a"], "")).expect("valid");
-    let first = world.next(&mut session).expect("a");
+    session
+        .on_request(&request(&["a"], ""))
+        .expect("the request should be valid");
+    let first = world.next(&mut session).expect("expected a response for a");
     session
         .on_request(&request(&["a"], &first.nonce.to_string()))
-        .expect("valid");
+        .expect("the request should be valid");
     world.set_endpoints("a", 2);
     let second = world.next(&mut session).expect("expected an update for a");
     // A request with a stale nonce must neither ACK the second response nor change the subscription.
     session
         .on_request(&request(&[], &first.nonce.to_string()))
-        .expect("valid");
+        .expect("the request should be valid");
     assert!(world.next(&mut session).is_none());
     session
         .on_request(&request(&["a"], &second.nonce.to_string()))
-        .expect("valid");
+        .expect("the request should be valid");
     world.set_endpoints("a", 3);
     assert!(world.next(&mut session).is_some());
     let error = session.on_request(&request(&["a"], "not a number"));
@@ -438,15 +477,21 @@ fn long_nack_is_truncated_at_char_boundary() {
         type_url: Kind::Cluster.type_url().into(),
         ..DeltaDiscoveryRequest::default()
     };
-    session.on_delta(&request).expect("valid");
-    let sent = world.next(&mut session).expect("all");
+    session
+        .on_delta(&request)
+        .expect("the request should be valid");
+    let sent = world
+        .next(&mut session)
+        .expect("expected a response with all clusters");
     request.response_nonce = sent.nonce.to_string();
     request.error_detail = Some(rpc::Status {
         code: 13,
         message: "ü".repeat(5000),
         ..rpc::Status::default()
     });
-    session.on_delta(&request).expect("valid");
+    session
+        .on_delta(&request)
+        .expect("the request should be valid");
     let status = session.status();
     assert!(status[0].error.len() <= 2048 && status[0].error.starts_with('ü'));
 }
@@ -549,8 +594,8 @@ proptest! {
         let (delta, world) = run_events(Protocol::Delta, &events);
         let (whole, _) = run_events(Protocol::StateOfTheWorld, &events);
         for kind in [Kind::Cluster, Kind::Listener, Kind::Route, Kind::Endpoint] {
-            prop_assert_eq!(delta.held(kind), world.needed(kind, &delta), "delta, {}", kind);
-            prop_assert_eq!(whole.held(kind), world.needed(kind, &whole), "state of the world, {}", kind);
+            prop_assert_eq!(delta.resources(kind), world.needed(kind, &delta), "delta, {}", kind);
+            prop_assert_eq!(whole.resources(kind), world.needed(kind, &whole), "state of the world, {}", kind);
         }
     }
 }

@@ -27,7 +27,7 @@ use trireme_model::kinds::{self, Kind};
 use crate::scenario;
 
 pub(crate) use api::merge;
-pub use machines::{Machines, Running, Task};
+pub use machines::{Machines, RunningPod, Task};
 
 pub type Id = (Kind, ObjectKey);
 
@@ -53,7 +53,7 @@ pub struct World {
     pending: BTreeMap<Kind, VecDeque<(u64, Change)>>,
     queue: BTreeSet<(usize, ObjectKey)>,
     /// Work items that are blocked until the view has reached a revision.
-    waiting: BTreeMap<(usize, ObjectKey), u64>,
+    blocked_until: BTreeMap<(usize, ObjectKey), u64>,
     timers: BTreeMap<(usize, ObjectKey), Timestamp>,
     schedule_due: bool,
     schedule_at: Option<Timestamp>,
@@ -77,7 +77,7 @@ pub struct World {
     pub crash_after: Option<u64>,
     /// If true, the executor crashes with writes in flight, which arrive after the new leader has taken over.
     pub late_writes: bool,
-    late: Vec<Intent>,
+    in_flight_writes: Vec<Intent>,
     crash_pending: bool,
     pub crashes: u64,
     /// Number of plans computed by the controllers and the scheduler.
@@ -124,7 +124,7 @@ impl World {
             view: View::new(now),
             pending: BTreeMap::new(),
             queue: BTreeSet::new(),
-            waiting: BTreeMap::new(),
+            blocked_until: BTreeMap::new(),
             timers: BTreeMap::new(),
             schedule_due: false,
             schedule_at: None,
@@ -141,7 +141,7 @@ impl World {
             crash_after: None,
             crashes: 0,
             late_writes: false,
-            late: Vec::new(),
+            in_flight_writes: Vec::new(),
             crash_pending: false,
             decisions: 0,
             delivered: BTreeSet::new(),
@@ -157,7 +157,7 @@ impl World {
         }
     }
 
-    pub fn random(&mut self, below: u64) -> u64 {
+    pub fn random(&mut self, upper_bound: u64) -> u64 {
         if self.deterministic {
             return 0;
         }
@@ -165,10 +165,10 @@ impl World {
         let mut z = self.random;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % below.max(1)
+        (z ^ (z >> 31)) % upper_bound.max(1)
     }
 
-    // ---- watches and the executor
+    // Watch delivery and plan execution.
 
     /// Delivers the next pending watch event of a kind to the view, if there is one.
     fn deliver(&mut self, kind: &Kind) {
@@ -410,7 +410,7 @@ impl World {
             self.view.record_failure(name, &key, forbidden.clone());
         }
         if !plan.is_empty() {
-            self.waiting.insert((index, key.clone()), reached);
+            self.blocked_until.insert((index, key.clone()), reached);
         }
         if forbidden.is_some() {
             self.requeue_with_backoff((index, key));
@@ -429,11 +429,11 @@ impl World {
         let mut intents: Vec<&Intent> = plan.intents.iter().collect();
         intents.sort_by_key(|intent| intent.wave);
         for intent in intents {
-            let held = failed_wave.is_some_and(|wave| intent.wave > wave);
+            let blocked = failed_wave.is_some_and(|wave| intent.wave > wave);
             if self.crash_after == Some(0) {
                 self.crash_in_flight(&[]);
             }
-            if held || self.crash_after == Some(0) {
+            if blocked || self.crash_after == Some(0) {
                 break;
             }
             let bound = match &intent.action {
@@ -489,7 +489,7 @@ impl World {
         self.delivered.clear();
         self.pending.clear();
         self.queue.clear();
-        self.waiting.clear();
+        self.blocked_until.clear();
         self.timers.clear();
         let all: Vec<(Id, Value)> = self
             .objects
@@ -508,7 +508,7 @@ impl World {
         self.measure();
     }
 
-    // ---- running
+    // Running the model cluster.
 
     /// Performs one randomly chosen pending step. Returns false if there is nothing to do at the current time.
     pub fn step(&mut self) -> bool {
@@ -519,7 +519,7 @@ impl World {
             self.restart();
             return true;
         }
-        if !self.late.is_empty() && self.random(32) == 0 {
+        if !self.in_flight_writes.is_empty() && self.random(32) == 0 {
             return self.deliver_late_write();
         }
         let kinds: Vec<Kind> = self
@@ -529,7 +529,7 @@ impl World {
             .map(|(kind, _)| kind.clone())
             .collect();
         let seen = self.view_revision();
-        self.waiting.retain(|_, revision| *revision > seen);
+        self.blocked_until.retain(|_, revision| *revision > seen);
         let now = self.now;
         let due: Vec<(usize, ObjectKey)> = self
             .timers
@@ -545,7 +545,7 @@ impl World {
         let ready: Vec<(usize, ObjectKey)> = self
             .queue
             .iter()
-            .filter(|key| !self.waiting.contains_key(key))
+            .filter(|key| !self.blocked_until.contains_key(key))
             .cloned()
             .collect();
         let schedules = self.schedule_due && seen >= self.schedule_after;
@@ -583,7 +583,7 @@ impl World {
         let ready: Vec<(usize, ObjectKey)> = self
             .queue
             .iter()
-            .filter(|key| !self.waiting.contains_key(key))
+            .filter(|key| !self.blocked_until.contains_key(key))
             .cloned()
             .collect();
         if !ready.is_empty() {

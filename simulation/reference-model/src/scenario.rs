@@ -278,7 +278,7 @@ pub(crate) fn describe(intent: &Intent, current: Option<&Value>) -> Option<Strin
         namespace => format!("{namespace}/{name}"),
     };
     let of = |object: &Value| qualified_name(meta::namespace(object), &stable_name(object));
-    let known_as = |namespace: &str, name: &str| match current {
+    let display_name = |namespace: &str, name: &str| match current {
         Some(current) => of(current),
         None => qualified_name(namespace, name),
     };
@@ -320,7 +320,7 @@ pub(crate) fn describe(intent: &Intent, current: Option<&Value>) -> Option<Strin
                     .replace('"', "")
                     .into();
             }
-            let qualified_name = known_as(namespace, name);
+            let qualified_name = display_name(namespace, name);
             format!("patch {} {qualified_name} {patch}", kind.kind())
         }
         Action::Delete {
@@ -328,10 +328,10 @@ pub(crate) fn describe(intent: &Intent, current: Option<&Value>) -> Option<Strin
             namespace,
             name,
             ..
-        } => format!("delete {} {}", kind.kind(), known_as(namespace, name)),
+        } => format!("delete {} {}", kind.kind(), display_name(namespace, name)),
         Action::PopulateTokenSecret {
             namespace, name, ..
-        } => format!("token for {}", known_as(namespace, name)),
+        } => format!("token for {}", display_name(namespace, name)),
         Action::FinalizeCrd { name, .. } => format!("finalize {name}"),
         Action::SignCsr { request } => format!("certify {}", of(request)),
         Action::Bind { .. } | Action::FinalizeNamespace { .. } | Action::Record => return None,
@@ -359,13 +359,13 @@ fn summary(world: &World) -> String {
         let name = name.split("uid-").next().unwrap_or_default();
         let line = format!("{} {name}", kind.kind());
         let status = object["status"].take();
-        let shown = |field: &str| match &status[field] {
+        let format_field = |field: &str| match &status[field] {
             Value::Null => String::new(),
             value => format!(" {field} {value}"),
         };
         let counts: Vec<String> = ["replicas", "readyReplicas", "availableReplicas", "phase"]
             .into_iter()
-            .map(shown)
+            .map(format_field)
             .collect();
         *counts_by_object.entry(line + &counts.concat()).or_default() += 1;
     }

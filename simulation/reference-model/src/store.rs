@@ -8,18 +8,18 @@ use trireme_state::{
     meta, range,
 };
 
-/// key → (value, create revision, mod revision, version)
+/// Maps each key to its value, create revision, mod revision and version.
 type State = BTreeMap<Bytes, (Bytes, Revision, Revision, u64)>;
 
 /// A store that keeps a full copy of the state at every revision.
-pub struct Naive {
+pub struct NaiveStore {
     revisions: Vec<State>,
     compacted: Revision,
 }
 
-impl Default for Naive {
+impl Default for NaiveStore {
     fn default() -> Self {
-        Naive {
+        NaiveStore {
             // An empty store is at revision 1.
             revisions: vec![State::new(), State::new()],
             compacted: 0,
@@ -27,12 +27,12 @@ impl Default for Naive {
     }
 }
 
-/// The store differs from its reference model.
+/// A difference between the store and its reference model.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Mismatch(String);
 
-impl Naive {
+impl NaiveStore {
     pub fn revision(&self) -> Revision {
         self.revisions.len() as Revision - 1
     }
@@ -133,7 +133,8 @@ impl Naive {
             check_equal("`more` of a page", &page.more, &(rest > 0))?;
             check_equal("`remaining` of a page", &page.remaining, &(rest as u64))?;
             // `usize::MAX` fits all keys, and the first key is always returned regardless of its size.
-            for (limit_bytes, wanted) in [(usize::MAX, state.len()), (1, state.len().min(1))] {
+            for (limit_bytes, expected_len) in [(usize::MAX, state.len()), (1, state.len().min(1))]
+            {
                 let page = RangeRequest {
                     limit_bytes,
                     skip_count: true,
@@ -143,12 +144,12 @@ impl Naive {
                 check_equal(
                     "the length of a size-limited page",
                     &page.kvs.len(),
-                    &wanted,
+                    &expected_len,
                 )?;
                 check_equal(
                     "`more` of a size-limited page",
                     &page.more,
-                    &(wanted < state.len()),
+                    &(expected_len < state.len()),
                 )?;
                 check_equal("`remaining` when counting is skipped", &page.remaining, &0)?;
             }
@@ -205,12 +206,14 @@ impl Naive {
 }
 
 fn check_equal<T: PartialEq + std::fmt::Debug>(
-    what: &str,
+    description: &str,
     found: &T,
     expected: &T,
 ) -> Result<(), String> {
     if found == expected {
         return Ok(());
     }
-    Err(format!("{what}: got {found:?}, expected {expected:?}"))
+    Err(format!(
+        "{description}: got {found:?}, expected {expected:?}"
+    ))
 }

@@ -110,7 +110,7 @@ impl CheckpointReceiver {
 impl Drop for CheckpointReceiver {
     fn drop(&mut self) {
         let mut inner = self.disk.inner();
-        // A crash has already reset the counter.
+        // Saturate, because a crash may already have reset the counter to zero.
         inner.receiving = inner.receiving.saturating_sub(1);
     }
 }

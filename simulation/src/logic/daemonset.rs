@@ -3,7 +3,7 @@
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_check::daemonset::{Bounds, one_pod_per_node, within};
+use trireme_check::daemonset::{Bounds, one_pod_per_node, within_rollout_bounds};
 use trireme_model::kinds;
 use trireme_reference_model::cluster::World;
 
@@ -24,7 +24,7 @@ fn change(number: u64) -> UserAction {
 }
 
 /// Checks that every node has exactly one ready pod with this image, and that there are no other pods.
-fn covers(world: &World, number: u64) -> Result<String, String> {
+fn check_all_nodes_updated(world: &World, number: u64) -> Result<String, String> {
     let nodes = observe::pods_per_node(world, SET);
     let is_covered = nodes.values().all(|it| it.pods == 1 && it.ready == 1);
     let pods = observe::pods(world, SET);
@@ -82,7 +82,7 @@ fn bounds(random: &mut ChaCha8Rng) -> Bounds {
 }
 
 /// Returns a workload that changes the template again before the previous rollout has finished.
-pub fn rolled_out(random: &mut ChaCha8Rng) -> Workload {
+pub fn rolling_update(random: &mut ChaCha8Rng) -> Workload {
     let bounds = bounds(random);
     let mut workload = workload("DaemonSet rolling update", bounds);
     workload.nodes = random.random_range(2..=5);
@@ -97,10 +97,10 @@ pub fn rolled_out(random: &mut ChaCha8Rng) -> Workload {
         if world.get(kinds::DAEMON_SET, "default", SET).is_none() {
             return Ok(());
         }
-        let found = within(&observe::pods_per_node(world, SET), bounds);
+        let found = within_rollout_bounds(&observe::pods_per_node(world, SET), bounds);
         found.map_err(|it| it.to_string())
     });
-    workload.final_state = Box::new(move |world| covers(world, newest));
+    workload.final_state = Box::new(move |world| check_all_nodes_updated(world, newest));
     workload
 }
 
@@ -128,6 +128,6 @@ pub fn on_changing_nodes(random: &mut ChaCha8Rng) -> Workload {
         (taints(Value::Null), steps(random)),
         (UserAction::Reconnect("n2"), steps(random)),
     ];
-    workload.final_state = Box::new(|world| covers(world, 2));
+    workload.final_state = Box::new(|world| check_all_nodes_updated(world, 2));
     workload
 }

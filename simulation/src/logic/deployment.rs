@@ -61,23 +61,23 @@ fn workload(name: &'static str, objects: Vec<Value>) -> Workload {
     }
 }
 
-fn all_ready(app: &'static str, wanted: i64) -> Box<dyn Fn(&World) -> Result<String, String>> {
+fn all_ready(app: &'static str, expected: i64) -> Box<dyn Fn(&World) -> Result<String, String>> {
     Box::new(move |world| {
         let (pods, ready) = (
             observe::pods(world, app).len() as i64,
             observe::ready(world, app),
         );
-        match pods == wanted && ready == wanted {
+        match pods == expected && ready == expected {
             true => Ok(format!("{ready} pods of {app} are ready")),
             false => Err(format!(
-                "{ready} of {pods} pods of {app} are ready, expected {wanted}"
+                "{ready} of {pods} pods of {app} are ready, expected {expected}"
             )),
         }
     })
 }
 
 /// Returns a workload that drains the nodes one after the other, as fast as the disruption budget allows.
-pub fn drained(random: &mut ChaCha8Rng) -> Workload {
+pub fn node_drain(random: &mut ChaCha8Rng) -> Workload {
     let replicas = random.random_range(3..=5);
     let max_unavailable = random.random_range(1..=2);
     let rule = match random.random_bool(0.5) {
@@ -97,8 +97,8 @@ pub fn drained(random: &mut ChaCha8Rng) -> Workload {
             .actions
             .push((UserAction::Drain(node), Pause::seconds(60)));
         let uncordon = json!({"spec": {"unschedulable": null}});
-        let back = UserAction::Patch(kinds::NODE, node, uncordon);
-        workload.actions.push((back, Pause::steps(0)));
+        let uncordon_action = UserAction::Patch(kinds::NODE, node, uncordon);
+        workload.actions.push((uncordon_action, Pause::steps(0)));
     }
     workload.invariant = invariant(move |world| {
         if world.get(kinds::DEPLOYMENT, "default", "web").is_none() {
@@ -116,7 +116,7 @@ pub fn drained(random: &mut ChaCha8Rng) -> Workload {
 }
 
 /// Returns a workload in which high-priority pods preempt the pods that have no disruption budget.
-pub fn preempted(random: &mut ChaCha8Rng) -> Workload {
+pub fn preemption(random: &mut ChaCha8Rng) -> Workload {
     let objects = vec![
         deployment("guarded", 2, "1"),
         deployment("web", 2, "1"),
@@ -162,16 +162,16 @@ pub fn preempted(random: &mut ChaCha8Rng) -> Workload {
 }
 
 /// Returns a workload whose ResourceQuota is too small for its Deployment, and is increased later.
-pub fn limited(random: &mut ChaCha8Rng) -> Workload {
-    let few: u32 = random.random_range(1..=4);
+pub fn resource_quota(random: &mut ChaCha8Rng) -> Workload {
+    let max_pods: u32 = random.random_range(1..=4);
     let quota = json!({
         "apiVersion": "v1", "kind": "ResourceQuota",
         "metadata": {"name": "all", "namespace": "default"},
-        "spec": {"hard": {"pods": few.to_string(), "requests.cpu": "350m"}},
+        "spec": {"hard": {"pods": max_pods.to_string(), "requests.cpu": "350m"}},
     });
     let mut workload = workload("ResourceQuota", vec![quota]);
     workload.controllers = &["resourcequota-controller", "replicaset-controller"];
-    let more = json!({"spec": {"hard": {"pods": "8", "requests.cpu": "800m"}}});
+    let raised_quota = json!({"spec": {"hard": {"pods": "8", "requests.cpu": "800m"}}});
     workload.actions = vec![
         (
             UserAction::Create(deployment("web", 5, "100m")),
@@ -184,7 +184,7 @@ pub fn limited(random: &mut ChaCha8Rng) -> Workload {
             Pause::steps(random.random_range(0..=40)),
         ),
         (
-            UserAction::Patch(kinds::RESOURCE_QUOTA, "all", more),
+            UserAction::Patch(kinds::RESOURCE_QUOTA, "all", raised_quota),
             Pause::steps(random.random_range(0..=40)),
         ),
     ];
@@ -214,7 +214,7 @@ pub fn limited(random: &mut ChaCha8Rng) -> Workload {
 }
 
 /// Returns a workload whose CPU usage is first twice the autoscaler's target, and then almost zero.
-pub fn autoscaled(random: &mut ChaCha8Rng) -> Workload {
+pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
     let (min_replicas, max_replicas) = (2, random.random_range(5..=8));
     let autoscaler = json!({
         "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",

@@ -1,5 +1,5 @@
-//! Dynamic Resource Allocation (DRA) workload with more pods than devices. Each claim requests an exclusive card and a
-//! share of a link, two pods share one claim, and one link becomes tainted.
+//! Dynamic Resource Allocation (DRA) workload with more pods than devices. Each claim requests an exclusive `card`
+//! device and a share of a `link` device. Two pods share one claim, and one node's `link` becomes tainted.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -13,7 +13,7 @@ use super::drive::{Pause, Workload, invariant};
 use super::observe;
 
 const APP: &str = "train";
-/// Number of shares of a node's link. It is lower than the number of cards.
+/// Capacity of each node's `link` device, which claims share. It is lower than the node's number of `card` devices.
 const LANES: u64 = 2;
 
 fn object(kind: &str, name: &str, spec: Value) -> Value {
@@ -47,22 +47,22 @@ fn replicas(app: &str, count: u64, template: Value) -> Value {
     })
 }
 
-fn grants(world: &World) -> Vec<Allocation> {
+fn allocations(world: &World) -> Vec<Allocation> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let mut grants = Vec::new();
+    let mut all_allocations = Vec::new();
     for claim in world.all(kinds::RESOURCE_CLAIM) {
         let status = &claim["status"];
         let results = status["allocation"]["devices"]["results"]
             .as_array()
             .into_iter()
             .flatten();
-        grants.extend(results.map(|result| {
+        all_allocations.extend(results.map(|result| {
             Allocation {
                 claim: meta::name(claim).to_owned(),
                 device: format!("{}/{}", text(&result["pool"]), text(&result["device"])),
                 node: text(&result["pool"]),
                 share: 1,
-                of: if result["device"] == "link" { LANES } else { 1 },
+                capacity: if result["device"] == "link" { LANES } else { 1 },
                 pods: status["reservedFor"]
                     .as_array()
                     .into_iter()
@@ -72,40 +72,40 @@ fn grants(world: &World) -> Vec<Allocation> {
             }
         }));
     }
-    grants
+    all_allocations
 }
 
 fn check_invariants(world: &World) -> Result<(), String> {
-    let grants = grants(world);
+    let all_allocations = allocations(world);
     let mut pods = world
         .all(kinds::POD)
         .into_iter()
         .filter(|pod| !observe::is_terminated(pod));
     let on_same_node = pods.try_for_each(|pod| match pod["spec"]["nodeName"].as_str() {
-        Some(node) => devices_on_node(&grants, meta::uid(pod), node),
+        Some(node) => devices_on_node(&all_allocations, meta::uid(pod), node),
         None => Ok(()),
     });
     on_same_node
-        .and(not_overallocated(&grants))
+        .and(not_overallocated(&all_allocations))
         .map_err(|it| it.to_string())
 }
 
 fn check_final_state(world: &World) -> Result<String, String> {
-    let grants = grants(world);
+    let all_allocations = allocations(world);
     let found = (
         observe::ready(world, APP),
         observe::ready(world, "pair"),
-        grants.len(),
+        all_allocations.len(),
     );
-    match found == (3, 2, 8) && grants.iter().all(|it| it.node != "n1") {
+    match found == (3, 2, 8) && all_allocations.iter().all(|it| it.node != "n1") {
         true => Ok("all healthy lanes are in use".to_owned()),
         false => Err(format!(
-            "unexpected counts of pods, paired pods and allocations {found:?}: {grants:?}"
+            "unexpected counts of pods, paired pods and allocations {found:?}: {all_allocations:?}"
         )),
     }
 }
 
-pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
+pub fn device_claims(random: &mut ChaCha8Rng) -> Workload {
     let request = |class| json!({"name": class, "exactly": {"deviceClassName": class}});
     let spec = json!({"devices": {"requests": [request("card"), request("link")]}});
     let class = |name, expression| {
@@ -127,7 +127,7 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
         object("ResourceSlice", node, spec)
     }));
     let broken = slice_devices(json!([{"key": "broken", "effect": "NoExecute"}]));
-    let mut soon = || Pause::steps(random.random_range(0..=60));
+    let mut short_pause = || Pause::steps(random.random_range(0..=60));
     Workload {
         name: "DRA claims",
         controllers: &[
@@ -146,7 +146,7 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
                     2,
                     template("pair", "resourceClaimName", "common"),
                 )),
-                soon(),
+                short_pause(),
             ),
             (
                 UserAction::Create(replicas(
@@ -162,11 +162,11 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
                     "n1",
                     json!({"spec": {"devices": broken}}),
                 ),
-                soon(),
+                short_pause(),
             ),
             (
                 UserAction::Patch(kinds::REPLICA_SET, APP, json!({"spec": {"replicas": 3}})),
-                soon(),
+                short_pause(),
             ),
         ],
         convergence_s: 90,

@@ -33,7 +33,7 @@ fn nodes(world: &World) -> Vec<String> {
     nodes.map(str::to_owned).collect()
 }
 
-pub fn attached(random: &mut ChaCha8Rng) -> Workload {
+pub fn volume_attachment(random: &mut ChaCha8Rng) -> Workload {
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=60));
     let disk = json!({
         "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "disk"},

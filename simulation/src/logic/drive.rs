@@ -17,7 +17,8 @@ use super::action::{UserAction, add_node};
 const CRASHES: u64 = 10;
 /// Interval at which rejected user actions are retried.
 const RETRY_S: i64 = 10;
-/// Time after convergence during which nothing may be written. It is longer than any timer in a healthy cluster.
+/// Time after convergence during which the controllers must not write. It is longer than any controller timer in a
+/// healthy cluster.
 const QUIET_S: i64 = 90;
 /// Time allowed for cleanup. It is longer than any retry backoff.
 const CLEANUP_S: i64 = 60;
@@ -131,14 +132,14 @@ impl Users {
     }
 
     fn wait(&mut self, seconds: i64, world: &mut World, monitor: &mut Monitor) {
-        let mut left = seconds;
-        while left > 0 {
+        let mut remaining = seconds;
+        while remaining > 0 {
             for action in std::mem::take(&mut self.pending) {
                 self.attempt(action, world);
                 monitor.observe(world);
             }
-            world.run_for(left.min(RETRY_S), |world| monitor.observe(world));
-            left -= RETRY_S;
+            world.run_for(remaining.min(RETRY_S), |world| monitor.observe(world));
+            remaining -= RETRY_S;
         }
     }
 }
@@ -210,17 +211,17 @@ fn run(
     results.check(&format!("{name} with {at}"), monitor.result);
     let reached = end.clone().map(drop);
     results.check(&format!("{name}: final state with {at}"), reached);
-    let left = |kind: &&&Kind| !world.all(kind).is_empty();
-    let left: Vec<&str> = workload
+    let remaining = |kind: &&&Kind| !world.all(kind).is_empty();
+    let remaining: Vec<&str> = workload
         .cleaned_kinds
         .iter()
-        .filter(left)
+        .filter(remaining)
         .map(|it| it.kind())
         .collect();
-    let cleaned = match left.is_empty() && users.pending.is_empty() {
+    let cleaned = match remaining.is_empty() && users.pending.is_empty() {
         true => Ok(()),
         false => Err(format!(
-            "objects of kinds {left:?} remain, and actions {:?} are pending",
+            "objects of kinds {remaining:?} remain, and actions {:?} are pending",
             users.pending
         )),
     };

@@ -15,7 +15,7 @@ const GROUP: &str = "train";
 const PODS: [&str; 3] = ["one", "two", "three"];
 const MIN_COUNT: i64 = 3;
 
-fn pod(name: &str, cpu: &str, more: Value) -> Value {
+fn pod(name: &str, cpu: &str, extra_spec: Value) -> Value {
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": name, "namespace": "default", "labels": {"app": GROUP}},
@@ -23,13 +23,13 @@ fn pod(name: &str, cpu: &str, more: Value) -> Value {
             "name": "main", "image": "train:1", "resources": {"requests": {"cpu": cpu}},
         }]},
     });
-    for (field, value) in more.as_object().into_iter().flatten() {
+    for (field, value) in extra_spec.as_object().into_iter().flatten() {
         pod["spec"][field] = value.clone();
     }
     pod
 }
 
-fn placed(world: &World) -> i64 {
+fn bound_pod_count(world: &World) -> i64 {
     let pods = world.all(kinds::POD).into_iter();
     let of_group = pods.filter(|pod| !pod["spec"]["schedulingGroup"].is_null());
     of_group
@@ -49,15 +49,15 @@ fn check_final_state(world: &World) -> Result<String, String> {
     }
 }
 
-pub fn placed_together(random: &mut ChaCha8Rng) -> Workload {
+pub fn gang_scheduling(random: &mut ChaCha8Rng) -> Workload {
     let group = json!({
         "apiVersion": "scheduling.k8s.io/v1alpha2", "kind": "PodGroup",
         "metadata": {"name": GROUP, "namespace": "default"},
         "spec": {"schedulingPolicy": {"gang": {"minCount": MIN_COUNT}}},
     });
     let created = PODS.map(|name| {
-        let more = json!({"schedulingGroup": {"podGroupName": GROUP}});
-        UserAction::Create(pod(name, "1", more))
+        let extra_spec = json!({"schedulingGroup": {"podGroupName": GROUP}});
+        UserAction::Create(pod(name, "1", extra_spec))
     });
     let deleted = PODS.map(|name| UserAction::Delete(kinds::POD, name));
     // Until this pod is deleted, there is capacity for only two pods of the group.
@@ -78,9 +78,9 @@ pub fn placed_together(random: &mut ChaCha8Rng) -> Workload {
         invariant: invariant(|world| {
             // A leader that crashes midway may have bound only some of the pods. The next leader binds the rest.
             let no_crash = world.crashes == 0 && world.crash_after != Some(0);
-            let left = world.get(kinds::POD_GROUP, "default", GROUP).is_some();
-            match no_crash && left {
-                true => all_or_none(placed(world), MIN_COUNT).map_err(|it| it.to_string()),
+            let group_exists = world.get(kinds::POD_GROUP, "default", GROUP).is_some();
+            match no_crash && group_exists {
+                true => all_or_none(bound_pod_count(world), MIN_COUNT).map_err(|it| it.to_string()),
                 false => Ok(()),
             }
         }),

@@ -54,15 +54,15 @@ fn check_statuses(world: &World) -> Result<(), String> {
     let gateway_addresses = gateway.map(addresses).unwrap_or_default();
     for ingress in world.all(kinds::INGRESS) {
         let name = meta::name(ingress);
-        let wanted: &[&str] = if name == "foreign" {
+        let expected: &[&str] = if name == "foreign" {
             &[]
         } else {
             &gateway_addresses
         };
-        if addresses(ingress) != wanted {
+        if addresses(ingress) != expected {
             let actual = addresses(ingress);
             return Err(format!(
-                "Ingress {name} has addresses {actual:?}, expected {wanted:?}"
+                "Ingress {name} has addresses {actual:?}, expected {expected:?}"
             ));
         }
     }

@@ -7,7 +7,7 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_check::job::{
     Limits, Progress, Verdict, counted_once, is_final, no_concurrent_jobs, one_job_per_schedule,
-    unique_indexes, within,
+    unique_indexes, within_limits,
 };
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{Task, World};
@@ -20,7 +20,7 @@ const JOB: &str = "sum";
 /// A backoff limit that is never reached.
 const UNLIMITED_BACKOFF: i64 = 1_000;
 
-fn job(more: Value) -> Value {
+fn job(extra_spec: Value) -> Value {
     let mut job = json!({
         "apiVersion": "batch/v1", "kind": "Job",
         "metadata": {"name": JOB, "namespace": "default"},
@@ -29,7 +29,7 @@ fn job(more: Value) -> Value {
             "spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "sum:1"}]},
         }},
     });
-    for (field, value) in more.as_object().into_iter().flatten() {
+    for (field, value) in extra_spec.as_object().into_iter().flatten() {
         job["spec"][field] = value.clone();
     }
     job
@@ -86,18 +86,18 @@ fn outcome(world: &World) -> Result<String, String> {
     })
 }
 
-fn expect_outcome(wanted: String) -> Box<dyn Fn(&World) -> Result<String, String>> {
+fn expect_outcome(expected: String) -> Box<dyn Fn(&World) -> Result<String, String>> {
     Box::new(move |world| {
         let found = outcome(world)?;
-        match found == wanted {
+        match found == expected {
             true => Ok(found),
-            false => Err(format!("{found}; expected {wanted}")),
+            false => Err(format!("{found}; expected {expected}")),
         }
     })
 }
 
 /// Returns a workload whose pods fail a few times before succeeding, either within the backoff limit or beyond it.
-pub fn counted(random: &mut ChaCha8Rng) -> Workload {
+pub fn completions_and_backoff(random: &mut ChaCha8Rng) -> Workload {
     let completions = random.random_range(1..=4);
     let parallelism = random.random_range(1..=3);
     let failures = random.random_range(0..=3_u32);
@@ -123,7 +123,8 @@ pub fn counted(random: &mut ChaCha8Rng) -> Workload {
         let Some(progress) = observe::progress(world, JOB) else {
             return Ok(());
         };
-        let found = within(&progress, &limits).and_then(|()| is_final(before, progress.verdict));
+        let found =
+            within_limits(&progress, &limits).and_then(|()| is_final(before, progress.verdict));
         before = progress.verdict;
         found.map_err(|it| it.to_string())
     });
@@ -166,9 +167,9 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     ]);
     workload.invariant = invariant(|world| {
         let running = world.running().filter(|it| it.pod.name.starts_with("sum-"));
-        let alone = unique_indexes(running.filter_map(|it| it.index()));
+        let unique = unique_indexes(running.filter_map(|it| it.index()));
         let progress = observe::progress(world, JOB).unwrap_or_default();
-        let found = alone.and_then(|()| counted_once(&progress));
+        let found = unique.and_then(|()| counted_once(&progress));
         found.map_err(|it| it.to_string())
     });
     workload.final_state = expect_outcome(format!("complete, {completions} succeeded, 0 failed"));
@@ -176,7 +177,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
 }
 
 /// Returns a workload that suspends and resumes the Job, and changes its parallelism.
-pub fn suspended(random: &mut ChaCha8Rng) -> Workload {
+pub fn suspend_and_resume(random: &mut ChaCha8Rng) -> Workload {
     let completions = 3;
     let object = job(json!({"completions": completions, "parallelism": 2}));
     let task = Task {
@@ -205,7 +206,7 @@ pub fn suspended(random: &mut ChaCha8Rng) -> Workload {
     };
     workload.invariant = invariant(move |world| {
         let progress = observe::progress(world, JOB).unwrap_or_default();
-        within(&progress, &limits).map_err(|it| it.to_string())
+        within_limits(&progress, &limits).map_err(|it| it.to_string())
     });
     workload.final_state = Box::new(move |world| {
         let job = world.get(kinds::JOB, "default", JOB);
@@ -225,12 +226,12 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
     let policies = ["Allow", "Forbid", "Replace"];
     let policy = policies[random.random_range(0..policies.len())];
     let seconds = [20, 90][random.random_range(0..2)];
-    let kept: usize = random.random_range(1..=2);
+    let history_limit: usize = random.random_range(1..=2);
     let cron = json!({
         "apiVersion": "batch/v1", "kind": "CronJob",
         "metadata": {"name": "tidy", "namespace": "default"},
         "spec": {
-            "schedule": "* * * * *", "concurrencyPolicy": policy, "successfulJobsHistoryLimit": kept,
+            "schedule": "* * * * *", "concurrencyPolicy": policy, "successfulJobsHistoryLimit": history_limit,
             "jobTemplate": {"spec": {"template": {
                 "metadata": {"labels": {"app": "tidy"}},
                 "spec": {
@@ -242,10 +243,10 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
     let suspend = json!({"spec": {"suspend": true}});
     let mut seen_jobs = BTreeMap::new();
     // When each Job is replaced by the next, only the last one finishes.
-    let kept = if policy == "Replace" && seconds > 60 {
+    let history_limit = if policy == "Replace" && seconds > 60 {
         1
     } else {
-        kept
+        history_limit
     };
     Workload {
         name: "CronJob",
@@ -288,10 +289,10 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
         final_state: Box::new(move |world| {
             let jobs = world.all(kinds::JOB);
             let finished = jobs.iter().filter(|it| observe::is_finished(it)).count();
-            match finished == kept && jobs.len() == kept {
-                true => Ok(format!("{kept} Jobs are kept")),
+            match finished == history_limit && jobs.len() == history_limit {
+                true => Ok(format!("{history_limit} Jobs are kept")),
                 false => Err(format!(
-                    "{finished} of {} Jobs have finished; expected {kept}",
+                    "{finished} of {} Jobs have finished; expected {history_limit}",
                     jobs.len()
                 )),
             }

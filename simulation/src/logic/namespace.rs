@@ -139,14 +139,14 @@ fn check_final_state(world: &World) -> Result<String, String> {
     };
     let load_balancer = world.get(kinds::SERVICE, "default", "entrance");
     let reader = world.get(kinds::CLUSTER_ROLE, "", "reader");
-    let is_there = |kind, name| usize::from(world.get(kind, "default", name).is_some());
+    let exists = |kind, name| usize::from(world.get(kind, "default", name).is_some());
     let guests = world.all(kinds::POD).into_iter();
     let guests = guests.filter(|it| meta::namespace(it) == "guest").count();
     let guest = world.get(kinds::NAMESPACE, "", "guest");
     let crds = world.all(kinds::CUSTOM_RESOURCE_DEFINITION).into_iter();
     let lost = world.get(kinds::FLOW_SCHEMA, "", "lost");
     let lost = lost.is_some_and(|it| it["status"]["conditions"][0]["status"] == "True");
-    let named = crds.filter(|it| it["status"]["acceptedNames"]["shortNames"][0] == "x");
+    let with_short_name = crds.filter(|it| it["status"]["acceptedNames"]["shortNames"][0] == "x");
     let found = [
         ("endpoints of the Service", endpoints(world, "web"), 3),
         ("mirrored endpoints", endpoints(world, "outside"), 1),
@@ -158,16 +158,16 @@ fn check_final_state(world: &World) -> Result<String, String> {
         ("aggregated rules", count(reader, "/rules"), 0),
         (
             "tokens without a ServiceAccount",
-            is_there(kinds::SECRET, "robot"),
+            exists(kinds::SECRET, "robot"),
             0,
         ),
-        ("pods on the lost node", is_there(kinds::POD, "pinned"), 0),
+        ("pods on the lost node", exists(kinds::POD, "pinned"), 0),
         (
             "ephemeral claims without a pod",
             world.all(kinds::PERSISTENT_VOLUME_CLAIM).len(),
             0,
         ),
-        ("CRDs with the short name", named.count(), 1),
+        ("CRDs with the short name", with_short_name.count(), 1),
         ("dangling FlowSchemas", usize::from(lost), 1),
         (
             "deleted namespaces",
@@ -175,13 +175,15 @@ fn check_final_state(world: &World) -> Result<String, String> {
             0,
         ),
     ];
-    let wrong = found.iter().filter(|(_, found, wanted)| found != wanted);
-    let wrong: Vec<String> = wrong
-        .map(|(what, found, wanted)| format!("{found} {what}, expected {wanted}"))
+    let mismatches = found
+        .iter()
+        .filter(|(_, found, expected)| found != expected);
+    let mismatches: Vec<String> = mismatches
+        .map(|(description, found, expected)| format!("{found} {description}, expected {expected}"))
         .collect();
-    match wrong.is_empty() {
+    match mismatches.is_empty() {
         true => Ok("all objects are as expected".to_owned()),
-        false => Err(wrong.join(", ")),
+        false => Err(mismatches.join(", ")),
     }
 }
 
@@ -323,7 +325,7 @@ pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
             ];
             match old.map(|kind| world.all(kind).len()) {
                 [0, 0, 0] => Ok("all objects have expired".to_owned()),
-                left => Err(format!("{left:?} objects remain")),
+                remaining => Err(format!("{remaining:?} objects remain")),
             }
         }),
         cleanup: Vec::new(),

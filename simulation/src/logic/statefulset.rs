@@ -13,7 +13,7 @@ use super::observe;
 
 const SET: &str = "db";
 
-fn set(replicas: i64, more: Value) -> Value {
+fn set(replicas: i64, extra_spec: Value) -> Value {
     let mut set = json!({
         "apiVersion": "apps/v1", "kind": "StatefulSet",
         "metadata": {"name": SET, "namespace": "default"},
@@ -25,7 +25,7 @@ fn set(replicas: i64, more: Value) -> Value {
             },
         },
     });
-    for (field, value) in more.as_object().into_iter().flatten() {
+    for (field, value) in extra_spec.as_object().into_iter().flatten() {
         set["spec"][field] = value.clone();
     }
     set
@@ -46,10 +46,10 @@ fn pods(images: impl Iterator<Item = (i64, u64)>) -> String {
     pods.collect::<Vec<_>>().join(", ")
 }
 
-fn expect_state(found: String, wanted: &str) -> Result<String, String> {
-    match found == wanted {
+fn expect_state(found: String, expected: &str) -> Result<String, String> {
+    match found == expected {
         true => Ok(found),
-        false => Err(format!("{found}; expected {wanted}")),
+        false => Err(format!("{found}; expected {expected}")),
     }
 }
 
@@ -82,7 +82,7 @@ fn workload(name: &'static str, set: Value) -> Workload {
 /// Returns a workload whose template and replica count change faster than the controller converges; pods must still be
 /// created and deleted one at a time. It scales down only after converging, because a surplus pod may be deleted while
 /// another pod is unavailable.
-pub fn ordered(random: &mut ChaCha8Rng) -> Workload {
+pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
     let mut replicas = random.random_range(2..=4);
     let mut workload = workload("ordered StatefulSet", set(replicas, json!({})));
     let mut newest = 1;
@@ -112,13 +112,14 @@ pub fn ordered(random: &mut ChaCha8Rng) -> Workload {
         }
         found.map_err(|it| it.to_string())
     });
-    let wanted = pods((0..replicas).map(|index| (index, newest)));
-    workload.final_state = Box::new(move |world| expect_state(observe::state(world, SET), &wanted));
+    let expected = pods((0..replicas).map(|index| (index, newest)));
+    workload.final_state =
+        Box::new(move |world| expect_state(observe::state(world, SET), &expected));
     workload
 }
 
 /// Returns a workload in which only the pods at or above the partition are updated, for any start ordinal.
-pub fn partitioned(random: &mut ChaCha8Rng) -> Workload {
+pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
     let (replicas, start) = (3, 3 * random.random_range(0..=1));
     let first = set(replicas, json!({"ordinals": {"start": start}}));
     let mut workload = workload("partitioned StatefulSet", first);
@@ -141,13 +142,16 @@ pub fn partitioned(random: &mut ChaCha8Rng) -> Workload {
         let partition = observe::number(set, "/spec/updateStrategy/rollingUpdate/partition");
         // No pod may be replaced before the first change.
         let is_new = observe::number(set, "/metadata/generation") > 1;
-        let kept = if is_new { partition } else { replicas };
-        unchanged_below_partition(start + kept, before, &now).map_err(|it| it.to_string())
+        let unchanged_count = if is_new { partition } else { replicas };
+        unchanged_below_partition(start + unchanged_count, before, &now)
+            .map_err(|it| it.to_string())
     });
-    let kept = partitions[1];
-    let images = (0..replicas).map(move |index| (start + index, if index < kept { 1 } else { 2 }));
-    let wanted = pods(images);
-    workload.final_state = Box::new(move |world| expect_state(observe::state(world, SET), &wanted));
+    let unchanged_count = partitions[1];
+    let images = (0..replicas)
+        .map(move |index| (start + index, if index < unchanged_count { 1 } else { 2 }));
+    let expected = pods(images);
+    workload.final_state =
+        Box::new(move |world| expect_state(observe::state(world, SET), &expected));
     workload
 }
 
@@ -185,8 +189,9 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
             steps(random),
         ),
     ];
-    let wanted = pods((0..3).map(|index| (index, 3)));
-    workload.final_state = Box::new(move |world| expect_state(observe::state(world, SET), &wanted));
+    let expected = pods((0..3).map(|index| (index, 3)));
+    workload.final_state =
+        Box::new(move |world| expect_state(observe::state(world, SET), &expected));
     workload
 }
 
@@ -240,7 +245,7 @@ pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
         let once = at_most_one(&observe::running(world, "db-")).map_err(|it| it.to_string());
         found.and(once)
     });
-    let wanted = pods((0..2).map(|index| (index, 1)));
+    let expected = pods((0..2).map(|index| (index, 1)));
     workload.final_state = Box::new(move |world| {
         let claims = world.all(kinds::PERSISTENT_VOLUME_CLAIM);
         let bound = claims.iter().filter(|it| it["status"]["phase"] == "Bound");
@@ -251,8 +256,8 @@ pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
             bound.count(),
             world.all(kinds::PERSISTENT_VOLUME).len()
         );
-        let wanted = format!("{wanted} with 2 claims, 2 of them bound, and 2 volumes");
-        expect_state(found, &wanted)
+        let expected = format!("{expected} with 2 claims, 2 of them bound, and 2 volumes");
+        expect_state(found, &expected)
     });
     workload
 }

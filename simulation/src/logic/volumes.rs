@@ -95,7 +95,7 @@ fn check_final_state(world: &World) -> Result<String, String> {
     }
 }
 
-pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
+pub fn static_provisioning(random: &mut ChaCha8Rng) -> Workload {
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=60));
     let (pods, claims) = (kinds::POD, kinds::PERSISTENT_VOLUME_CLAIM);
     let mut owners = Owners::default();

@@ -131,7 +131,7 @@ pub async fn run(mut client: Client) -> Exit {
             },
             began_ms,
             ended_ms: now_ms(),
-            ending: outcome,
+            outcome,
             configuration,
         });
     }

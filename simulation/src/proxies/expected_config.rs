@@ -84,8 +84,8 @@ impl ExpectedConfig {
             let names = match kind {
                 Kind::Cluster | Kind::Listener => Subscription::All,
                 other => {
-                    let wanted = known.subscriptions(other);
-                    Subscription::Names(wanted.iter().map(ToString::to_string).collect())
+                    let subscribed = known.subscriptions(other);
+                    Subscription::Names(subscribed.iter().map(ToString::to_string).collect())
                 }
             };
             let generated = mesh.generate(&workload, kind, &names);
@@ -121,9 +121,9 @@ fn digests(generated: &[Resource]) -> BTreeMap<String, u64> {
 fn first_difference<T: PartialEq>(
     one: &BTreeMap<std::sync::Arc<str>, T>,
     other: &BTreeMap<std::sync::Arc<str>, T>,
-    what: &str,
+    resource_kind: &str,
 ) -> Option<String> {
     let mut names = one.keys().chain(other.keys());
     let name = names.find(|name| one.get(*name) != other.get(*name))?;
-    Some(format!("{what} {name}"))
+    Some(format!("{resource_kind} {name}"))
 }

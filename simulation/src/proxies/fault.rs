@@ -303,7 +303,7 @@ impl Faults {
     }
 
     fn cut_link(&mut self, one: String, other: String, until_ms: u64, sim: &mut Sim<'_>) {
-        let describe = |how: &str| format!("{one} and {other}: {how} until {until_ms} ms");
+        let describe = |effect: &str| format!("{one} and {other}: {effect} until {until_ms} ms");
         match self.random.random_range(0..4) {
             0 => {
                 self.record.fault(describe("partitioned"));
@@ -473,7 +473,7 @@ impl Faults {
     /// Stops the whole control plane.
     pub fn stop_control_plane(&mut self, sim: &mut Sim<'_>) {
         for server in 1..=SERVERS {
-            self.stop_server(server, "with the whole control plane", sim);
+            self.stop_server(server, "as part of a complete control plane outage", sim);
         }
     }
 

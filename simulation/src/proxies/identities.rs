@@ -30,14 +30,18 @@ use crate::sim::{self, Sim};
 use crate::verdict;
 
 /// The planted bugs that only this simulation can find.
-pub const BUGS: [Bug; 3] = [Bug::AnyServerIdentity, Bug::NoRenewal, Bug::PlaintextLetIn];
+pub const BUGS: [Bug; 3] = [
+    Bug::AnyServerIdentity,
+    Bug::NoRenewal,
+    Bug::PlaintextAccepted,
+];
 const MESH_NAMESPACE: &str = "istio-system";
-/// Number of hosts, each with one pod. The first two keep their service accounts, so that every Service has an
-/// endpoint.
+/// Number of hosts, each with one pod. Pods on the first two hosts are always replaced by pods of the same service
+/// account, so that every Service has an endpoint.
 const SLOTS: usize = 4;
 /// Lifetime of a workload certificate.
 const CERTIFICATE_TTL_MS: u64 = 60_000;
-/// Number of faults. Together they last beyond the first certificate renewals.
+/// Number of faults per run. The fault phase that they make up lasts until after the first certificate renewals.
 const FAULTS: u32 = 6;
 /// Maximum duration of each of the three stages of a fault.
 const STAGE_MS: u64 = 4_000;
@@ -189,12 +193,12 @@ impl World<'_> {
             self.random.random::<u64>(),
         );
         let name = format!("{account}-{:x}", seed >> 32);
-        for mut order in objects::pod(&name, address, json!({ "app": account })) {
+        for mut write in objects::pod(&name, address, json!({ "app": account })) {
             let containers =
                 ["application", "istio-proxy"].map(|it| json!({ "name": it, "image": it }));
-            order.object["spec"] =
+            write.object["spec"] =
                 json!({ "serviceAccountName": account, "containers": containers });
-            self.writes.push(order);
+            self.writes.push(write);
         }
         self.accounts.borrow_mut().insert(address, account);
         Pod {

@@ -55,18 +55,18 @@ pub struct SimulatedNet {
     pub worker: usize,
 }
 
-struct Bound {
+struct WorkerListener {
     port: Rc<Port>,
     worker: usize,
 }
 
-impl Drop for Bound {
+impl Drop for WorkerListener {
     fn drop(&mut self) {
         self.port.queues.borrow_mut().remove(&self.worker);
     }
 }
 
-impl Listener for Bound {
+impl Listener for WorkerListener {
     fn local(&self) -> io::Result<SocketAddr> {
         Ok(self.port.local)
     }
@@ -118,7 +118,7 @@ async fn distribute(
 }
 
 impl SimulatedNet {
-    async fn open(&self, address: SocketAddr, redirected: bool) -> io::Result<Bound> {
+    async fn open(&self, address: SocketAddr, redirected: bool) -> io::Result<WorkerListener> {
         let known = self.ports.open.borrow().get(&address).cloned();
         let port = match known.and_then(|known| known.upgrade()) {
             Some(port) => port,
@@ -141,7 +141,7 @@ impl SimulatedNet {
         port.queues
             .borrow_mut()
             .insert(self.worker, VecDeque::new());
-        Ok(Bound {
+        Ok(WorkerListener {
             port,
             worker: self.worker,
         })

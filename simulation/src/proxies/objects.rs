@@ -260,7 +260,8 @@ impl Objects {
                     "http1MaxPendingRequests": limits.pending,
                     "http2MaxRequests": limits.requests,
                     "maxRetries": limits.retries,
-                    // Alternate this value to change the cluster, which must keep its hosts, counters and ejections.
+                    // Alternate this value so that the Envoy cluster's configuration changes. The proxy must keep the
+                    // cluster's hosts, counters and ejections across such a change.
                     "maxRequestsPerConnection": 1_000 + self.version % 2,
                 },
             },
@@ -383,7 +384,7 @@ impl Objects {
         let ready = self
             .endpoint_states
             .iter()
-            .filter(|presence| **presence == EndpointState::Ready)
+            .filter(|state| **state == EndpointState::Ready)
             .count();
         if self.endpoint_states[host] != EndpointState::Ready || ready <= MIN_READY_HOSTS {
             return false;

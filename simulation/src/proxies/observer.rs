@@ -29,7 +29,7 @@ const KEEP_ALIVE: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 /// Capacity of the outgoing request queue.
-const OUTGOING: usize = 64;
+const REQUEST_QUEUE_CAPACITY: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
@@ -66,7 +66,7 @@ impl Observer {
 /// An observer's subscriptions, nonces and parsed resources.
 #[derive(Default)]
 struct Subscriptions {
-    known: ResourceStore,
+    store: ResourceStore,
     subscribed: BTreeMap<Kind, BTreeSet<String>>,
     nonces: BTreeMap<Kind, String>,
 }
@@ -79,7 +79,7 @@ pub async fn run(observer: Observer) -> Exit {
     let mut subscriptions = Subscriptions::default();
     loop {
         server = server % SERVERS + 1;
-        let error = match follow(&observer, server, &mut subscriptions).await {
+        let error = match stream_resources(&observer, server, &mut subscriptions).await {
             Ok(()) => "the stream was closed".to_owned(),
             Err(error) => error,
         };
@@ -106,7 +106,7 @@ async fn dial(server: u64) -> Result<Channel, String> {
     connected.map_err(|error| error.to_string())
 }
 
-async fn follow(
+async fn stream_resources(
     observer: &Observer,
     server: u64,
     subscriptions: &mut Subscriptions,
@@ -115,7 +115,7 @@ async fn follow(
     subscriptions.nonces.clear();
     match observer.protocol {
         Protocol::Delta => {
-            let (send, requests) = mpsc::channel(OUTGOING);
+            let (send, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
             // Resubscribe on the new stream, and report the current versions as `initial_resource_versions`.
             subscriptions.subscribed.clear();
             for kind in [Kind::Cluster, Kind::Listener] {
@@ -147,7 +147,7 @@ async fn follow(
                     }
                 }
                 for name in &response.removed_resources {
-                    subscriptions.known.remove(kind, name);
+                    subscriptions.store.remove(kind, name);
                 }
                 let removed = response.removed_resources.iter().map(String::as_str);
                 let kind_name = kind.to_string();
@@ -159,16 +159,16 @@ async fn follow(
                 for request in subscriptions.update_delta_subscriptions(observer) {
                     send.send(request).await.map_err(|_| "closed".to_owned())?;
                 }
-                let nothing = BTreeSet::new();
+                let no_names = BTreeSet::new();
                 let ack = DeltaDiscoveryRequest {
                     response_nonce: response.nonce,
-                    ..subscriptions.delta(observer, kind, &nothing, &nothing, false)
+                    ..subscriptions.delta(observer, kind, &no_names, &no_names, false)
                 };
                 send.send(ack).await.map_err(|_| "closed".to_owned())?;
             }
         }
         Protocol::StateOfTheWorld => {
-            let (send, requests) = mpsc::channel(OUTGOING);
+            let (send, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
             // State-of-the-world xDS cannot report existing versions, so start from scratch.
             *subscriptions = Subscriptions::default();
             observer.resources.lock().reset();
@@ -199,11 +199,11 @@ async fn follow(
                 if complete {
                     let names: BTreeSet<&str> =
                         resources.iter().map(|(name, _)| name.as_str()).collect();
-                    let held = observer.resources.lock();
-                    let before = held.held().get(&kind.to_string());
-                    for gone in before.into_iter().flatten() {
-                        if !names.contains(gone.0.as_str()) {
-                            subscriptions.known.remove(kind, gone.0);
+                    let stored = observer.resources.lock();
+                    let before = stored.resources().get(&kind.to_string());
+                    for previous in before.into_iter().flatten() {
+                        if !names.contains(previous.0.as_str()) {
+                            subscriptions.store.remove(kind, previous.0);
                         }
                     }
                 }
@@ -267,26 +267,29 @@ impl Subscriptions {
             return None;
         }
         if let Ok(parsed) = parse::resource(any) {
-            self.known.put(parsed);
+            self.store.put(parsed);
         }
         Some((name.to_owned(), XxHash64::oneshot(0, &any.value)))
     }
 
     /// Updates the subscriptions to match the current references, and returns the resource types that changed.
     fn update_subscriptions(&mut self, observer: &Observer) -> Vec<Kind> {
-        self.known.prune();
+        self.store.prune();
         let mut changed = Vec::new();
         for kind in BY_NAME {
-            let wanted: BTreeSet<String> = self
-                .known
+            let referenced: BTreeSet<String> = self
+                .store
                 .subscriptions(kind)
                 .iter()
                 .map(ToString::to_string)
                 .collect();
-            observer.resources.lock().retain(&kind.to_string(), &wanted);
+            observer
+                .resources
+                .lock()
+                .retain(&kind.to_string(), &referenced);
             let subscribed = self.subscribed.entry(kind).or_default();
-            if *subscribed != wanted {
-                *subscribed = wanted;
+            if *subscribed != referenced {
+                *subscribed = referenced;
                 changed.push(kind);
             }
         }
@@ -296,10 +299,10 @@ impl Subscriptions {
     fn update_delta_subscriptions(&mut self, observer: &Observer) -> Vec<DeltaDiscoveryRequest> {
         let before = self.subscribed.clone();
         let changed = self.update_subscriptions(observer);
-        let nothing = BTreeSet::new();
+        let no_names = BTreeSet::new();
         let requests = changed.into_iter().map(|kind| {
-            let old = before.get(&kind).unwrap_or(&nothing);
-            let new = self.subscribed.get(&kind).unwrap_or(&nothing);
+            let old = before.get(&kind).unwrap_or(&no_names);
+            let new = self.subscribed.get(&kind).unwrap_or(&no_names);
             let added = new.difference(old).cloned().collect();
             let removed = old.difference(new).cloned().collect();
             self.delta(observer, kind, &added, &removed, old.is_empty())
@@ -315,9 +318,9 @@ impl Subscriptions {
         removed: &BTreeSet<String>,
         first: bool,
     ) -> DeltaDiscoveryRequest {
-        let held = observer.resources.lock();
-        let held = held.held().get(&kind.to_string());
-        let versions = held.filter(|_| first).into_iter().flatten();
+        let stored = observer.resources.lock();
+        let stored = stored.resources().get(&kind.to_string());
+        let versions = stored.filter(|_| first).into_iter().flatten();
         let is_reported = |name: &String| kind.is_complete() || added.contains(name);
         DeltaDiscoveryRequest {
             node: Some(observer.node.clone()),

@@ -94,8 +94,8 @@ impl Plan {
             percent: if random.random_bool(0.5) { 0 } else { 20 },
             min_concurrency: random.random_range(1..=2),
         });
-        let mut limit = |few: std::ops::RangeInclusive<u32>| match tight {
-            true => random.random_range(few),
+        let mut limit = |tight_range: std::ops::RangeInclusive<u32>| match tight {
+            true => random.random_range(tight_range),
             false => 1024,
         };
         let limits = Limits {
@@ -167,7 +167,7 @@ impl Plan {
     }
 
     /// Returns how long a host may stay ejected after healing. The n-th consecutive ejection lasts n times the base
-    /// time, so the duration of the fault phase bounds n.
+    /// ejection time, and the duration of the fault phase limits how large n can get.
     pub fn max_ejection_ms(&self) -> u64 {
         let Outlier {
             base_ms,

@@ -49,24 +49,24 @@ impl Record {
         self.lock().servers.clone()
     }
 
-    pub fn note(&self, host: impl Display, what: impl Display) {
-        self.lock().note(host, what);
+    pub fn note(&self, host: impl Display, message: impl Display) {
+        self.lock().note(host, message);
     }
 
-    pub fn fault(&self, what: impl Display) {
+    pub fn fault(&self, message: impl Display) {
         let mut recorded = self.lock();
         recorded.faults += 1;
-        recorded.note("fault", what);
+        recorded.note("fault", message);
     }
 
-    pub fn violation(&self, what: impl Display) {
-        self.servers().violation(what);
+    pub fn violation(&self, message: impl Display) {
+        self.servers().violation(message);
     }
 
     pub fn version(&self, version: Version) {
         let mut recorded = self.lock();
-        let what = format!("version {} of {}", version.number, version.route);
-        recorded.note("objects", what);
+        let message = format!("version {} of {}", version.number, version.route);
+        recorded.note("objects", message);
         recorded.versions.push(version);
     }
 
@@ -150,12 +150,12 @@ impl Record {
 
     pub fn ended(&self, request: Request) {
         let mut recorded = self.lock();
-        let what = match &request.ending {
+        let message = match &request.outcome {
             RequestOutcome::Responded { status, body } => format!("{status} {body}"),
             other => format!("{other:?}"),
         };
         let line = format!(
-            "request {} after {} ms: {what}",
+            "request {} after {} ms: {message}",
             request.id,
             request.ended_ms - request.began_ms
         );
@@ -168,7 +168,7 @@ impl Record {
 }
 
 impl Recorded {
-    pub fn note(&mut self, host: impl Display, what: impl Display) {
-        self.servers.note(&host.to_string(), what);
+    pub fn note(&mut self, host: impl Display, message: impl Display) {
+        self.servers.note(&host.to_string(), message);
     }
 }

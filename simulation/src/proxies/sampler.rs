@@ -40,22 +40,22 @@ pub struct Sampler {
     states: BTreeMap<(u64, &'static str), (u64, Arc<ClusterState>)>,
     /// States of removed clusters, which may have been recreated since. Requests that started on an old state continue
     /// on it.
-    former: BTreeMap<(u64, &'static str), Vec<Arc<ClusterState>>>,
+    removed_states: BTreeMap<(u64, &'static str), Vec<Arc<ClusterState>>>,
     /// The latest configuration of each cluster, and the times at which it changed.
     changes: BTreeMap<(u64, &'static str), (Arc<Cluster>, Vec<u64>)>,
 }
 
-/// How long a connection can outlive its pool after a configuration change. It may still be opened for a pending
-/// request, and then serves that request.
+/// How long a connection can outlive its pool after a configuration change: it may still be connecting for a pending
+/// request, which it then serves.
 const CONNECTION_LINGER_MS: u64 = CONNECT_TIMEOUT_MS + ROUTE_TIMEOUT_MS;
 
 fn breaker_usage(state: &ClusterState) -> BreakerCounts {
-    let taken = |resource| state.breaker.current(Priority::Default, resource);
+    let usage = |resource| state.breaker.current(Priority::Default, resource);
     BreakerCounts {
-        connections: taken(Resource::Connections),
-        pending: taken(Resource::Pending),
-        requests: taken(Resource::Requests),
-        retries: taken(Resource::Retries),
+        connections: usage(Resource::Connections),
+        pending: usage(Resource::Pending),
+        requests: usage(Resource::Requests),
+        retries: usage(Resource::Retries),
     }
 }
 
@@ -75,7 +75,7 @@ impl Sampler {
                 let mut sample = sample(*id, instance, name, &full_name, state, &received, names);
                 sample.dangling.clone_from(&dangling);
                 let key = (*id, name);
-                sample.waiting += self.former(key, instance.number, state);
+                sample.waiting += self.removed_states(key, instance.number, state);
                 sample.pools = names.count() * instance.workers * (1 + self.changes(key, state));
                 self.record_if_changed(key, sample, record);
             }
@@ -108,30 +108,30 @@ impl Sampler {
         self.last.insert(key, sample);
     }
 
-    /// Returns the number of requests that are pending on removed states of a cluster.
-    fn former(
+    /// Returns the number of requests that are still pending on the `ClusterState`s of a removed cluster.
+    fn removed_states(
         &mut self,
         key: (u64, &'static str),
         instance: u64,
         state: Option<&Arc<ClusterState>>,
     ) -> u32 {
-        let former = self.former.entry(key).or_default();
+        let removed = self.removed_states.entry(key).or_default();
         if let Some((old_instance, old)) = self.states.get(&key) {
             let counts = |state: &ClusterState| Arc::as_ptr(state.breaker.counts());
             let same = state.is_some_and(|state| counts(state) == counts(old));
             if *old_instance != instance {
-                former.clear();
+                removed.clear();
                 self.states.remove(&key);
             } else if !same {
-                former.push(old.clone());
+                removed.push(old.clone());
                 self.states.remove(&key);
             }
         }
         if let Some(state) = state {
             self.states.insert(key, (instance, state.clone()));
         }
-        former.retain(|state| breaker_usage(state) != BreakerCounts::default());
-        former
+        removed.retain(|state| breaker_usage(state) != BreakerCounts::default());
+        removed
             .iter()
             .map(|state| breaker_usage(state).pending)
             .sum()
@@ -161,14 +161,14 @@ impl Sampler {
 
     /// Describes the circuit breaker counts that removed clusters still hold, apart from idle connections.
     pub fn leaked_counts(&self) -> impl Iterator<Item = String> {
-        self.former.iter().flat_map(|((proxy, name), former)| {
-            let left = former.iter().map(|state| BreakerCounts {
+        self.removed_states.iter().flat_map(|((proxy, name), removed)| {
+            let usages = removed.iter().map(|state| BreakerCounts {
                 connections: 0,
                 ..breaker_usage(state)
             });
-            left.filter(|taken| *taken != BreakerCounts::default())
-                .map(move |taken| {
-                    format!("proxy {proxy} is idle, but still counts {taken:?} for the removed cluster {name}")
+            usages.filter(|usage| *usage != BreakerCounts::default())
+                .map(move |usage| {
+                    format!("proxy {proxy} is idle, but still counts {usage:?} for the removed cluster {name}")
                 })
         })
     }
@@ -197,8 +197,8 @@ fn dangling(live: &LiveConfig) -> Option<String> {
             match &forward.cluster {
                 ClusterSpecifier::Cluster(name) if !exists(name) => return Some(name.to_string()),
                 ClusterSpecifier::Weighted(weighted) => {
-                    let mut named = weighted.clusters.iter().map(|it| &it.name);
-                    if let Some(name) = named.find(|name| !exists(name)) {
+                    let mut cluster_names = weighted.clusters.iter().map(|it| &it.name);
+                    if let Some(name) = cluster_names.find(|name| !exists(name)) {
                         return Some(name.to_string());
                     }
                 }
@@ -245,7 +245,7 @@ fn sample(
         });
     }
     hosts.sort_by(|one, other| one.name.cmp(&other.name));
-    let taken = state.map(|state| breaker_usage(state)).unwrap_or_default();
+    let usage = state.map(|state| breaker_usage(state)).unwrap_or_default();
     Sample {
         at_ms: now_ms(),
         proxy,
@@ -256,8 +256,8 @@ fn sample(
         next_sweep_ns: state
             .and_then(|state| state.detector())
             .map_or(0, |detector| detector.next_sweep().0),
-        waiting: taken.pending,
-        counts: taken,
+        waiting: usage.pending,
+        counts: usage,
         pools: 0,
         dangling: None,
     }

@@ -1,5 +1,5 @@
-//! A complete control plane server: the replica on its disk, the API, the mesh that watches the objects, and the xDS
-//! service, assembled by the product's own code.
+//! A complete control plane server, assembled by the product's own code: the Raft replica on its disk, the API server,
+//! the mesh configuration controller and the xDS service.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -29,14 +29,14 @@ pub async fn run(server: Server, accounts: Accounts) -> Exit {
 
 async fn serve(server: &Server, accounts: Accounts) -> anyhow::Result<Arc<Replica>> {
     let replica = open(server).await?;
-    let materials = AssemblyInputs {
+    let inputs = AssemblyInputs {
         name: name(server.machine),
         api: api_config(server, replica.clone())?,
         source: MeshSource::new(),
         registry: Registry::new(),
         history: server.history,
     };
-    let api = assemble(materials, CancellationToken::new())?.api;
+    let api = assemble(inputs, CancellationToken::new())?.api;
     let bootstrapping = bootstrap(api.clone(), replica.clone(), server.record.clone());
     tokio::task::spawn_local(bootstrapping);
     let listener = TcpListener::bind(API_PORT)?;
@@ -57,9 +57,9 @@ fn identity(peer: IpAddr, accounts: &Accounts) -> Identity {
 async fn accept(port: Port, listener: TcpListener, accounts: Accounts) {
     while let Ok((stream, peer)) = listener.accept().await {
         let identity = Some(identity(peer.ip(), &accounts));
-        let conversation =
+        let connection =
             port.clone()
                 .serve_connection(stream, identity, true, CancellationToken::new());
-        tokio::spawn(async move { conversation.await.ok() });
+        tokio::spawn(async move { connection.await.ok() });
     }
 }

@@ -43,8 +43,9 @@ const THINK_MS: u64 = 800;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between certificate checks, and between attempts of a plaintext client.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum remaining lifetime of a one-minute certificate when there are no faults. It is renewed at half of its
-/// lifetime, whereas servers would close its stream only at two thirds.
+/// Minimum remaining lifetime of a one-minute certificate when there are no faults. A proxy renews it after half of its
+/// lifetime. The limit is above 20 s so that the check fails if renewal happens only when a server closes the xDS
+/// stream, after two thirds of the lifetime.
 const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(25);
 const PIPE_BYTES: usize = 16 << 10;
 
@@ -63,8 +64,8 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    fn check(&self, seen: Observation<'_>) {
-        if let Some(violation) = mtls::violation(seen) {
+    fn check(&self, observation: Observation<'_>) {
+        if let Some(violation) = mtls::violation(observation) {
             self.record.violation(violation);
         }
     }
@@ -163,19 +164,19 @@ impl Pod {
         loop {
             sleep(POLL_INTERVAL).await;
             match Identity::current(&shared) {
-                Some(own)
+                Some(local)
                     if self.monitor.fault_free.get()
-                        && own.remaining_lifetime < MIN_REMAINING_LIFETIME =>
+                        && local.remaining_lifetime < MIN_REMAINING_LIFETIME =>
                 {
                     self.monitor.record.violation(format_args!(
                         "the certificate of {} was not renewed in time",
                         self.name
                     ));
                 }
-                Some(own) => self.monitor.check(Observation::Certificate {
+                Some(local) => self.monitor.check(Observation::Certificate {
                     holder: &holder,
-                    names: &own.name,
-                    left_ms: own.remaining_lifetime.as_millis(),
+                    names: &local.name,
+                    left_ms: local.remaining_lifetime.as_millis(),
                 }),
                 None if self.monitor.fault_free.get() => self
                     .monitor
@@ -275,7 +276,7 @@ impl Net for Intercepted {
             return self.outside.connect(address, options);
         }
         Box::pin(async move {
-            let (own, other) = tokio::io::duplex(PIPE_BYTES);
+            let (local, other) = tokio::io::duplex(PIPE_BYTES);
             // Connections from the proxy to its own application have a distinct source address.
             if options.source.is_some() {
                 spawn_local(self.pod.clone().serve_application(other));
@@ -283,7 +284,7 @@ impl Net for Intercepted {
                 let far = TcpStream::connect(SocketAddr::new(address.ip(), INBOUND_PORT)).await?;
                 spawn_local(self.pod.clone().tap_connection(other, far));
             }
-            Ok(Box::new(own) as Stream)
+            Ok(Box::new(local) as Stream)
         })
     }
 
@@ -311,10 +312,10 @@ impl Listener for Calls {
             .unwrap_or_default();
         Box::pin(async move {
             sleep(Duration::from_millis(think_ms)).await;
-            let (own, other) = tokio::io::duplex(PIPE_BYTES);
+            let (local, other) = tokio::io::duplex(PIPE_BYTES);
             spawn_local(self.pod.clone().call_service(other, service));
             Ok(Accepted {
-                stream: Box::new(own),
+                stream: Box::new(local),
                 peer: SocketAddr::new(self.pod.address, 0),
                 local: self.local()?,
                 original: Some(SocketAddr::from((SERVICE_ADDRESS, PORT))),

@@ -145,17 +145,17 @@ impl Upstream {
 }
 
 pub async fn run(upstream: Upstream) -> Exit {
-    let one = TcpListener::bind(HTTP1_PORT)?;
-    let two = TcpListener::bind(HTTP2_PORT)?;
+    let http1_listener = TcpListener::bind(HTTP1_PORT)?;
+    let http2_listener = TcpListener::bind(HTTP2_PORT)?;
     loop {
         let upstream = upstream.clone();
         tokio::select! {
             biased;
-            accepted = one.accept() => {
+            accepted = http1_listener.accept() => {
                 let (stream, _) = accepted?;
                 tokio::task::spawn_local(async move { serve_http1(upstream, stream).await.ok() });
             }
-            accepted = two.accept() => {
+            accepted = http2_listener.accept() => {
                 let (stream, _) = accepted?;
                 tokio::task::spawn_local(serve_http2(upstream, stream));
             }
@@ -198,8 +198,8 @@ async fn serve_http1(upstream: Upstream, stream: TcpStream) -> std::io::Result<(
 
 /// A response body made of chunks, followed by a normal end, an error or a stall.
 struct ChunkedBody {
-    left: VecDeque<Bytes>,
-    then: BodyEnd,
+    chunks: VecDeque<Bytes>,
+    end: BodyEnd,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -222,7 +222,7 @@ impl Body for ChunkedBody {
         mut self: Pin<&mut Self>,
         _context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, ResponseError>>> {
-        match (self.left.pop_front(), self.then) {
+        match (self.chunks.pop_front(), self.end) {
             (Some(chunk), _) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
             (None, BodyEnd::Complete) => Poll::Ready(None),
             (None, BodyEnd::Abort) => Poll::Ready(Some(Err(ResponseError::Truncated))),
@@ -270,7 +270,7 @@ async fn respond_http2(
         .header("content-length", body.len())
         .header("content-type", "text/plain");
     Ok(response.body(ChunkedBody {
-        left: VecDeque::from([sent]),
-        then: planned.end,
+        chunks: VecDeque::from([sent]),
+        end: planned.end,
     })?)
 }

@@ -132,14 +132,14 @@ struct WriterState {
 }
 
 pub async fn run(writer: Writer) -> Exit {
-    let mut work = WriterState {
+    let mut state = WriterState {
         random: ChaCha8Rng::seed_from_u64(writer.seed),
         connection: Connection::default(),
         server: 1,
         writer,
     };
     loop {
-        let pending = work.writer.writes.first().await;
+        let pending = state.writer.writes.first().await;
         let object = &pending.object;
         let Some(kind) = Kinds::built_in()
             .find_kind(meta::api_version(object), meta::kind(object))
@@ -148,8 +148,8 @@ pub async fn run(writer: Writer) -> Exit {
             return Err(format!("unknown kind {}", meta::kind(object)).into());
         };
         let key = kind.key(meta::namespace(object), meta::name(object));
-        let revision = work.write(&pending, &kind, &key).await;
-        work.writer.writes.finish(key, revision);
+        let revision = state.write(&pending, &kind, &key).await;
+        state.writer.writes.finish(key, revision);
     }
 }
 
@@ -159,7 +159,7 @@ fn paths(kind: &Kind, object: &Value) -> (String, String) {
         "" => format!("/api/{}", kind.version()),
         group => format!("/apis/{group}/{}", kind.version()),
     };
-    let all = match kind.is_namespaced() {
+    let collection_path = match kind.is_namespaced() {
         true => format!(
             "{group}/namespaces/{}/{}",
             meta::namespace(object),
@@ -167,29 +167,29 @@ fn paths(kind: &Kind, object: &Value) -> (String, String) {
         ),
         false => format!("{group}/{}", kind.plural()),
     };
-    let one = format!("{all}/{}", meta::name(object));
-    (all, one)
+    let object_path = format!("{collection_path}/{}", meta::name(object));
+    (collection_path, object_path)
 }
 
-/// Describes the first field of `wanted` that is missing or different in `actual`. Additional fields are ignored.
-fn first_mismatch(wanted: &Value, actual: &Value, field_path: &str) -> Option<String> {
-    match (wanted, actual) {
-        (Value::Object(wanted), Value::Object(actual)) => {
-            wanted.iter().find_map(|(name, value)| {
+/// Describes the first field of `expected` that is missing or different in `actual`. Additional fields are ignored.
+fn first_mismatch(expected: &Value, actual: &Value, field_path: &str) -> Option<String> {
+    match (expected, actual) {
+        (Value::Object(expected), Value::Object(actual)) => {
+            expected.iter().find_map(|(name, value)| {
                 let found = actual.get(name).unwrap_or(&Value::Null);
                 // The API converts a Secret's `stringData` to `data`.
                 first_mismatch(value, found, &format!("{field_path}.{name}"))
                     .filter(|_| name != "stringData")
             })
         }
-        (Value::Array(wanted), Value::Array(actual)) if wanted.len() == actual.len() => {
-            let mut pairs = wanted.iter().zip(actual).enumerate();
-            pairs.find_map(|(at, (wanted, actual))| {
-                first_mismatch(wanted, actual, &format!("{field_path}[{at}]"))
+        (Value::Array(expected), Value::Array(actual)) if expected.len() == actual.len() => {
+            let mut pairs = expected.iter().zip(actual).enumerate();
+            pairs.find_map(|(at, (expected, actual))| {
+                first_mismatch(expected, actual, &format!("{field_path}[{at}]"))
             })
         }
-        (wanted, actual) => {
-            (wanted != actual).then(|| format!("{field_path} is {actual}, expected {wanted}"))
+        (expected, actual) => {
+            (expected != actual).then(|| format!("{field_path} is {actual}, expected {expected}"))
         }
     }
 }
@@ -204,17 +204,17 @@ impl WriterState {
                 ..version.clone()
             });
         }
-        let (all, one) = paths(kind, &pending.object);
+        let (collection_path, object_path) = paths(kind, &pending.object);
         if pending.delete {
-            self.delete(&one).await;
+            self.delete(&object_path).await;
             return None;
         }
         let last_revision = self.writer.writes.lock().written.get(key).copied();
         let mut object = pending.object.clone();
         let (method, path) = match &last_revision {
-            None => ("POST", all),
-            Some(_) if pending.status => ("PUT", format!("{one}/status")),
-            Some(_) => ("PUT", one.clone()),
+            None => ("POST", collection_path),
+            Some(_) if pending.status => ("PUT", format!("{object_path}/status")),
+            Some(_) => ("PUT", object_path.clone()),
         };
         if let Some(revision) = last_revision {
             meta::set_resource_version(&mut object, &revision.to_string());
@@ -226,7 +226,7 @@ impl WriterState {
             };
             let actual = match code {
                 200 | 201 => response,
-                409 => self.read(&one).await,
+                409 => self.read(&object_path).await,
                 _ => {
                     let reason = &response["message"];
                     record.violation(format_args!(
@@ -244,7 +244,9 @@ impl WriterState {
             }
             let revision = meta::resource_version(&actual);
             let Ok(revision) = revision.parse::<u64>() else {
-                record.violation(format_args!("{method} {path}: revision {revision:?}"));
+                record.violation(format_args!(
+                    "{method} {path} returned the invalid resource version {revision:?}"
+                ));
                 return None;
             };
             let outcome = match code {

@@ -56,7 +56,7 @@ pub fn run(runtime: &Runtime, tasks: &LocalSet) -> u64 {
 
 /// Keeps a timer registered. Without one, the runtime would park until it is woken, and would ignore the simulated
 /// futex timeout.
-pub async fn keep_a_timer() {
+pub async fn keep_timer_registered() {
     loop {
         tokio::time::sleep(Duration::from_secs(3_600)).await;
     }

@@ -28,7 +28,7 @@ thread_local! {
     static NETWORK: RefCell<Network> = RefCell::new(Network::default());
 }
 
-/// Calls `act` with the network. Tasks that it wakes are woken after the network is released.
+/// Calls `act` with mutable access to the network. Wakers that it triggers are called only after the borrow has ended.
 pub fn with<R>(act: impl FnOnce(&mut Network) -> R) -> R {
     let (result, woken) = NETWORK.with_borrow_mut(|network| {
         let result = act(network);

@@ -207,7 +207,7 @@ impl Network {
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
-        let me = connection.machines[side];
+        let machine = connection.machines[side];
         let incoming = &mut connection.pipes[1 - side];
         incoming.reader_closed = true;
         incoming.arrived.clear();
@@ -217,7 +217,7 @@ impl Network {
         let mut pipes = connection.pipes.iter();
         if pipes.all(|pipe| pipe.reader_closed && pipe.writer_closed) {
             self.connections.remove(&id);
-        } else if !finished && self.is_powered(me) {
+        } else if !finished && self.is_powered(machine) {
             self.send_data(id, side, &[], true);
         }
     }
@@ -399,12 +399,15 @@ impl TcpListener {
             let Some(port) = port else {
                 return Poll::Pending;
             };
-            let Some(call) = port.backlog.pop_front() else {
+            let Some(connection_id) = port.backlog.pop_front() else {
                 port.waker = Some(context.waker().clone());
                 return Poll::Pending;
             };
-            let connection = network.connections.get(&call);
-            Poll::Ready((call, connection.map_or(self.machine, |it| it.machines[0])))
+            let connection = network.connections.get(&connection_id);
+            Poll::Ready((
+                connection_id,
+                connection.map_or(self.machine, |it| it.machines[0]),
+            ))
         })
     }
 

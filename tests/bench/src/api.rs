@@ -83,7 +83,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
         .tempdir_in(&options.directory)?;
     let (program, ports) = (mesh::sibling_binary("trireme")?, release::free_ports()?);
     let plane = ControlPlane::start(&program, data.path(), Ipv4Addr::LOCALHOST, &ports).await?;
-    let mut load = Load::begin(plane, options.listed).await?;
+    let mut load = Load::new(plane, options.listed).await?;
     eprintln!("bench: started three servers with {} objects", load.objects);
 
     let mut metrics = creates(options, &mut load).await?;
@@ -120,18 +120,21 @@ async fn creates(options: &Options, load: &mut Load) -> anyhow::Result<Vec<Metri
         let (clients, time) = (options.clients.into(), Duration::from_secs(options.seconds));
         costs.push(load.write(Write::Create, clients, time).await?);
     }
-    let of = |part: fn(&Cost) -> f64| median(costs.iter().map(part).collect());
+    let median_of = |part: fn(&Cost) -> f64| median(costs.iter().map(part).collect());
     let millis = |millis: f64| Duration::from_secs_f64(millis / 1e3);
     let label = format!("a create by {} clients", options.clients);
     // Use the mean, because the median could exclude storage compactions.
     let sum = |part: fn(&Cost) -> f64| costs.iter().map(part).sum::<f64>();
     let cpu = millis(sum(|it| it.cpu_us * it.per_second) / sum(|it| it.per_second) / 1e3);
     Ok(vec![
-        Metric::fine_time(format!("{label}: CPU of all servers"), cpu).at_most(0.5),
-        Metric::time(format!("{label}: p99"), millis(of(|cost| cost.p99_ms))),
+        Metric::precise_time(format!("{label}: CPU of all servers"), cpu).at_most(0.5),
+        Metric::time(
+            format!("{label}: p99"),
+            millis(median_of(|cost| cost.p99_ms)),
+        ),
         Metric::time(
             format!("{label}: a thousand take"),
-            Duration::from_secs_f64(1e3 / of(|cost| cost.per_second)),
+            Duration::from_secs_f64(1e3 / median_of(|cost| cost.per_second)),
         ),
     ])
 }

@@ -14,7 +14,7 @@ use trireme_client::{Client, ClientConfig, client_config};
 
 use crate::process::Process;
 
-/// Timeout for any awaited condition.
+/// Timeout for every wait in this module.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -155,9 +155,9 @@ impl ControlPlane {
             tokio::time::sleep(WINDOW).await;
             #[allow(clippy::cast_precision_loss)]
             let used = (self.cpu_nanos()? - spent) as f64 / begin.elapsed().as_secs_f64();
-            let same =
+            let is_stable =
                 (used - before).abs() <= STABLE_TOLERANCE * before || used <= IDLE_THRESHOLD * 1e9;
-            if same && before.is_finite() {
+            if is_stable && before.is_finite() {
                 return Ok(used);
             }
             if Instant::now() > deadline {

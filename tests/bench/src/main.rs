@@ -41,7 +41,7 @@ enum Benchmark {
     ProxyBare(proxy::bare::Options),
     /// Compare the current binary with a released one: writes, lists, memory and idle CPU.
     Release(release::Options),
-    /// Benchmark scheduling in a large cluster, up to the durable binding.
+    /// Benchmark scheduling in a large cluster, including the time to persist each pod's binding to its node.
     Scheduler(scheduler::Options),
     /// Compare replicated, fsynced writes on three members with a three-member etcd cluster.
     Store(store::Options),

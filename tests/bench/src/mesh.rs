@@ -27,7 +27,7 @@ use crate::until_interrupted;
 use measure::EndpointCost;
 pub use measure::percentile;
 use objects::Objects;
-use pods::{Member, Pods};
+use pods::{Pods, SidecarProxy};
 use table::Report;
 
 #[derive(clap::Args)]
@@ -58,7 +58,7 @@ pub struct Options {
     json: bool,
 }
 
-/// Ports of the first server. The other servers use the following port numbers.
+/// Ports of the first server. Each further server uses the next higher port numbers.
 const FIRST_PORTS: Ports = Ports {
     api: 6443,
     peer: 7443,
@@ -69,7 +69,7 @@ const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 const ENDPOINTS: &str = "10.96.0.0/11";
 /// Number of route changes timed without a Sidecar resource. They are slower, because every proxy receives the full
 /// configuration.
-const WIDE_CHANGES: u64 = 5;
+const UNSCOPED_CHANGES: u64 = 5;
 
 /// Moves this process into private network and mount namespaces, so that the benchmark leaves the host unchanged.
 ///
@@ -113,8 +113,8 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     };
     let renewals = until_interrupted(measure_renewals(&options)).await?;
     table::print(report.as_ref(), &renewals, options.json);
-    renewals.narrow.check()?;
-    renewals.wide.check()
+    renewals.scoped.check()?;
+    renewals.unscoped.check()
 }
 
 /// Returns the path of a binary in the same directory as this executable.
@@ -174,30 +174,31 @@ async fn measure_all(options: &Options) -> anyhow::Result<Report> {
         objects.called().to_vec(),
     )
     .await?;
-    let mut members = Vec::new();
+    let mut sidecars = Vec::new();
     for _ in 0..options.proxies {
-        members.push(pods.start(objects::NAMESPACE)?);
+        sidecars.push(pods.start(objects::NAMESPACE)?);
     }
-    for member in &mut members {
-        member.ready().await?;
+    for sidecar in &mut sidecars {
+        sidecar.ready().await?;
     }
-    eprintln!("bench: {} proxies are ready", members.len());
+    eprintln!("bench: {} proxies are ready", sidecars.len());
 
     let mut costs = Vec::new();
     let mut report = None;
-    for (at, services) in options.services.iter().enumerate() {
+    for (index, services) in options.services.iter().enumerate() {
         objects.grow(*services).await?;
-        let mut wide = pods.start(objects::WIDE_NAMESPACE)?;
-        wide.ready().await?;
+        let mut unscoped = pods.start(objects::UNSCOPED_NAMESPACE)?;
+        unscoped.ready().await?;
         let idle_nanos = plane.settle().await?;
         let cost =
-            EndpointCost::of(&plane, &mut objects, options.endpoint_changes, idle_nanos).await?;
-        drop(wide);
+            EndpointCost::measure(&plane, &mut objects, options.endpoint_changes, idle_nanos)
+                .await?;
+        drop(unscoped);
         eprintln!("bench: {cost}");
         costs.push(cost);
-        if at == 1 {
+        if index == 1 {
             report = Some(
-                measure_at_scale(options, &plane, &mut objects, &mut pods, &mut members)
+                measure_at_scale(options, &plane, &mut objects, &mut pods, &mut sidecars)
                     .await
                     .with_context(|| format!("at {services} services"))?,
             );
@@ -215,39 +216,39 @@ async fn measure_at_scale(
     plane: &ControlPlane,
     objects: &mut Objects,
     pods: &mut Pods,
-    members: &mut [Member],
+    sidecars: &mut [SidecarProxy],
 ) -> anyhow::Result<Report> {
     // Start new proxies, so that memory left over from scaling up is not counted.
     let mut fresh = Vec::new();
-    for namespace in [objects::NAMESPACE, objects::WIDE_NAMESPACE] {
-        let mut member = pods.start(namespace)?;
-        member.ready().await?;
-        fresh.push(measure::Memory::of(&mut member).await?);
+    for namespace in [objects::NAMESPACE, objects::UNSCOPED_NAMESPACE] {
+        let mut sidecar = pods.start(namespace)?;
+        sidecar.ready().await?;
+        fresh.push(measure::Memory::measure(&mut sidecar).await?);
     }
-    let narrow = measure::route_changes(plane, objects, members, options.changes).await?;
-    eprintln!("bench: {narrow}");
+    let scoped = measure::route_changes(plane, objects, sidecars, options.changes).await?;
+    eprintln!("bench: {scoped}");
     let mut after = 0;
-    for member in &*members {
-        after = after.max(member.process.resident_bytes()?);
+    for sidecar in &*sidecars {
+        after = after.max(sidecar.process.resident_bytes()?);
     }
     objects.remove_sidecar().await?;
     plane.settle().await?;
-    let wide = measure::route_changes(plane, objects, members, WIDE_CHANGES).await?;
-    eprintln!("bench: {wide}");
+    let unscoped = measure::route_changes(plane, objects, sidecars, UNSCOPED_CHANGES).await?;
+    eprintln!("bench: {unscoped}");
     objects.create_sidecar().await?;
     plane.settle().await?;
     Ok(Report {
         services: objects.count(),
-        proxies: members.len(),
+        proxies: sidecars.len(),
         servers: usize::from(options.servers),
         memory: fresh,
         memory_after_bytes: after,
-        narrow,
-        wide,
+        scoped,
+        unscoped,
         costs: Vec::new(),
         served: 0,
     })
 }
 
-/// Timeout for any awaited condition.
+/// Timeout for every wait in this benchmark.
 const TIMEOUT: Duration = Duration::from_secs(60);

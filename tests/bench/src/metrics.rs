@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 /// A measured value with an optional limit.
 pub struct Metric {
-    what: String,
+    label: String,
     value: f64,
     unit: &'static str,
     digits: usize,
@@ -15,9 +15,9 @@ pub struct Metric {
 }
 
 impl Metric {
-    fn new(what: impl Into<String>, value: f64, unit: &'static str, digits: usize) -> Metric {
+    fn new(label: impl Into<String>, value: f64, unit: &'static str, digits: usize) -> Metric {
         Metric {
-            what: what.into(),
+            label: label.into(),
             value,
             unit,
             digits,
@@ -25,30 +25,30 @@ impl Metric {
         }
     }
 
-    pub fn time(what: impl Into<String>, time: Duration) -> Metric {
-        Metric::new(what, time.as_secs_f64() * 1e3, "ms", 1)
+    pub fn time(label: impl Into<String>, time: Duration) -> Metric {
+        Metric::new(label, time.as_secs_f64() * 1e3, "ms", 1)
     }
 
     /// Creates a time metric with microsecond precision.
-    pub fn fine_time(what: impl Into<String>, time: Duration) -> Metric {
+    pub fn precise_time(label: impl Into<String>, time: Duration) -> Metric {
         Metric {
             digits: 3,
-            ..Metric::time(what, time)
+            ..Metric::time(label, time)
         }
     }
 
     #[allow(clippy::cast_precision_loss)]
-    pub fn memory(what: impl Into<String>, bytes: u64) -> Metric {
-        Metric::new(what, bytes as f64 / 1e6, "MB", 1)
+    pub fn memory(label: impl Into<String>, bytes: u64) -> Metric {
+        Metric::new(label, bytes as f64 / 1e6, "MB", 1)
     }
 
-    pub fn count(what: impl Into<String>, count: u32) -> Metric {
-        Metric::new(what, f64::from(count), "", 0)
+    pub fn count(label: impl Into<String>, count: u32) -> Metric {
+        Metric::new(label, f64::from(count), "", 0)
     }
 
     /// Creates a metric for the ratio of `first` to `second`.
-    pub fn ratio(what: impl Into<String>, first: Duration, second: Duration) -> Metric {
-        Metric::new(what, first.as_secs_f64() / second.as_secs_f64(), "", 2)
+    pub fn ratio(label: impl Into<String>, first: Duration, second: Duration) -> Metric {
+        Metric::new(label, first.as_secs_f64() / second.as_secs_f64(), "", 2)
     }
 
     /// Sets the upper limit, in the metric's unit.
@@ -75,7 +75,7 @@ pub fn print(metrics: &[Metric], as_json: bool) {
         };
         let line = format!(
             "{:<62} {:>9.*} {:<2}  {verdict}",
-            metric.what, metric.digits, metric.value, metric.unit
+            metric.label, metric.digits, metric.value, metric.unit
         );
         println!("{}", line.trim_end());
     }
@@ -84,7 +84,7 @@ pub fn print(metrics: &[Metric], as_json: bool) {
 fn values(metrics: &[Metric]) -> Value {
     let value = |metric: &Metric| {
         json!({
-            "what": metric.what,
+            "what": metric.label,
             "value": metric.value,
             "unit": metric.unit,
             "limit": metric.limit,

@@ -53,7 +53,7 @@ pub struct Options {
     json: bool,
 }
 
-/// Timeout for any awaited condition.
+/// Timeout for every wait in this benchmark.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub async fn run(options: Options) -> anyhow::Result<()> {
@@ -90,13 +90,13 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     Ok(metrics)
 }
 
-/// Awaits a future with the standard timeout, adding `what` as error context.
+/// Awaits a future for at most `TIMEOUT`, adding `description` as error context.
 async fn with_timeout<T>(
-    what: &str,
+    description: &str,
     future: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     tokio::time::timeout(TIMEOUT, future)
         .await
-        .with_context(|| format!("timed out after {TIMEOUT:?} waiting for {what}"))?
-        .with_context(|| what.to_owned())
+        .with_context(|| format!("timed out after {TIMEOUT:?} waiting for {description}"))?
+        .with_context(|| description.to_owned())
 }

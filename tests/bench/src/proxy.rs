@@ -86,7 +86,7 @@ pub struct Row {
     /// Measurements per protocol and round.
     rounds: Vec<(Protocol, Vec<Measurement>)>,
     idle_bytes: u64,
-    held_bytes: u64,
+    with_connections_bytes: u64,
     /// Median latency at [`LATENCY_RATE`] per round, minus the latency of the upstream alone.
     added_us: Vec<f64>,
 }
@@ -121,13 +121,13 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
                 .map(|protocol| (*protocol, Vec::new()))
                 .collect(),
             idle_bytes: peer.process.resident_bytes()?,
-            held_bytes: 0,
+            with_connections_bytes: 0,
             added_us: Vec::new(),
         });
     }
     for (row, peer) in rows.iter_mut().zip(&peers) {
         let held = load::hold(peer.address(Protocol::Http1), HELD_CONNECTIONS).await?;
-        row.held_bytes = peer.process.resident_bytes()?;
+        row.with_connections_bytes = peer.process.resident_bytes()?;
         drop(held);
     }
     for round in 0..options.rounds {

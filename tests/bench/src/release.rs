@@ -17,7 +17,7 @@ use anyhow::Context as _;
 use crate::control_plane::{ControlPlane, Ports};
 use crate::until_interrupted;
 use load::{Load, Write};
-use table::{Report, Worse};
+use table::{RegressionDirection, Report};
 
 #[derive(clap::Args)]
 pub struct Options {
@@ -70,7 +70,7 @@ async fn measure(options: &Options) -> anyhow::Result<Report> {
     for (name, program) in SIDES.into_iter().zip([&options.old, &options.new]) {
         let plane = start(program, &data.path().join(name)).await;
         let plane = plane.with_context(|| format!("--{name} {}", program.display()))?;
-        sides.push(Load::begin(plane, options.listed).await?);
+        sides.push(Load::new(plane, options.listed).await?);
     }
     let mut report = Report::default();
     for round in 0..options.rounds {
@@ -81,23 +81,29 @@ async fn measure(options: &Options) -> anyhow::Result<Report> {
                 for side in order {
                     let time = Duration::from_secs(options.seconds);
                     let cost = sides[side].write(write, clients, time).await?;
-                    let mut add = |what: &str, worse, digits, value| {
-                        let name = format!("{name} by {clients}: {what}");
+                    let mut add = |metric: &str, worse, digits, value| {
+                        let name = format!("{name} by {clients}: {metric}");
                         report.add(&name, worse, digits, side, value);
                     };
-                    add("a second", Worse::Less, 0, cost.per_second);
-                    add("p99 ms", Worse::More, 2, cost.p99_ms);
-                    add("CPU us each", Worse::More, 0, cost.cpu_us);
+                    add("a second", RegressionDirection::Less, 0, cost.per_second);
+                    add("p99 ms", RegressionDirection::More, 2, cost.p99_ms);
+                    add("CPU us each", RegressionDirection::More, 0, cost.cpu_us);
                 }
             }
         }
         for side in order {
             let (time, cpu) = sides[side].list().await?;
-            let name = |what: &str| format!("list of {} as JSON: {what}", options.listed);
-            report.add(&name("ms"), Worse::More, 1, side, time.as_secs_f64() * 1e3);
+            let name = |metric: &str| format!("list of {} as JSON: {metric}", options.listed);
+            report.add(
+                &name("ms"),
+                RegressionDirection::More,
+                1,
+                side,
+                time.as_secs_f64() * 1e3,
+            );
             report.add(
                 &name("CPU ms"),
-                Worse::More,
+                RegressionDirection::More,
                 1,
                 side,
                 cpu.as_secs_f64() * 1e3,
@@ -142,14 +148,14 @@ async fn idle(options: &Options, sides: &[Load], report: &mut Report) -> anyhow:
         for side in 0..sides.len() {
             let percent = (after[side] - before[side]) as f64 / 1e7 / seconds;
             let name = format!("idle with {} objects: % of a core", options.objects);
-            report.add(&name, Worse::More, 2, side, percent);
+            report.add(&name, RegressionDirection::More, 2, side, percent);
             // Memory usage depends on which server was the leader, so compare the servers by rank.
             let mut resident = sides[side].plane.resident_bytes()?;
             resident.sort_unstable_by(|one, other| other.cmp(one));
-            for (bytes, which) in resident.into_iter().zip(["largest", "second", "third"]) {
+            for (bytes, rank) in resident.into_iter().zip(["largest", "second", "third"]) {
                 let mebibytes = bytes as f64 / f64::from(1 << 20);
-                let name = format!("RSS MiB of the {which} server");
-                report.add(&name, Worse::More, 0, side, mebibytes);
+                let name = format!("RSS MiB of the {rank} server");
+                report.add(&name, RegressionDirection::More, 0, side, mebibytes);
             }
         }
     }

@@ -1,11 +1,11 @@
-//! Scheduler throughput benchmark: pods bound durably per second on 5,000 nodes, with the workloads of the Kubernetes
-//! `scheduler_perf` suite.
+//! Scheduler throughput benchmark: pod bindings persisted per second on 5,000 nodes, with the workloads of the
+//! Kubernetes `scheduler_perf` suite.
 //!
 //! The servers are `trireme server` processes with fsync, all objects are created through their API, and each workload
-//! gets a new control plane. Nodes have no agent, so pods are bound but never run. The measured pods name a scheduler
-//! profile that does not exist yet. Timing starts when a ConfigMap adds the profile and stops when the API lists no
-//! unscheduled pod. The same pods are also scheduled in-process without an API, so that the difference shows the I/O
-//! cost.
+//! gets a new control plane. Nodes have no agent, so pods are bound but never run. The `schedulerName` of the measured
+//! pods refers to a profile that does not exist yet. Timing starts when a ConfigMap adds the profile and stops when the
+//! API lists no unscheduled pod. The same pods are also scheduled in-process without an API, so that the difference
+//! shows the I/O cost.
 
 mod cluster;
 mod decisions;
@@ -68,7 +68,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Line>> {
         }
         let mut line = Line {
             workload: workload.name,
-            wanted: workload.wanted(),
+            target_per_second: workload.target_per_second(),
             decided_per_second: decisions::per_second(workload, options.nodes)
                 .with_context(|| name.clone())?,
             bound: None,
@@ -109,12 +109,12 @@ async fn measure(options: &Options, workload: &Workload) -> anyhow::Result<BindR
     plane.settle().await?;
     let (begin, spent) = (Instant::now(), plane.cpu_nanos()?);
     cluster.enable_scheduler().await?;
-    let important = cluster.spawn_preemptors();
-    cluster.all_bound().await?;
+    let preemptor_task = cluster.spawn_preemptors();
+    cluster.wait_until_all_bound().await?;
     let (seconds, spent) = (begin.elapsed().as_secs_f64(), plane.cpu_nanos()? - spent);
-    match important.is_finished() {
-        true => important.await??,
-        false => important.abort(),
+    match preemptor_task.is_finished() {
+        true => preemptor_task.await??,
+        false => preemptor_task.abort(),
     }
     let pods = workload.measured as f64;
     Ok(BindResult {

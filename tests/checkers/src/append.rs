@@ -1,5 +1,5 @@
-//! Checker for the list-append workload. Every read must return a prefix of one common list. That list contains every
-//! acknowledged append from its acknowledgement on, in real-time order.
+//! Checker for the list-append workload. Every read must return a prefix of one common list. An append must be in that
+//! list from the moment it is acknowledged, and appends must appear in real-time order.
 //!
 //! For a single list these conditions are equivalent to linearizability, and need one pass instead of a search.
 
@@ -36,9 +36,9 @@ pub enum Violation {
     #[error("a read returned {value}, which no client had started to append")]
     Invented { value: u64 },
     #[error("a read returned {value}, whose append had failed")]
-    Refused { value: u64 },
+    FailedAppendVisible { value: u64 },
     #[error("a read returned {value} twice")]
-    Twice { value: u64 },
+    Duplicate { value: u64 },
     #[error("{value} was acknowledged before a read that does not contain it")]
     Lost { value: u64 },
     #[error("two reads disagree about element {place}: {one:?} and {other:?}")]
@@ -48,7 +48,7 @@ pub enum Violation {
         other: Option<u64>,
     },
     #[error("a read returned {found} elements, but an earlier read returned {before}")]
-    Back { found: usize, before: usize },
+    NonMonotonicRead { found: usize, before: usize },
     #[error(
         "{later} precedes {earlier}, although {earlier} was acknowledged before {later} was invoked"
     )]
@@ -76,16 +76,16 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
         .unwrap_or_default();
     // The index of each element in the common list.
     let mut indexes = BTreeMap::new();
-    // The element so far whose append was invoked last.
+    // Among the elements checked so far, the one whose append was invoked last.
     let mut latest: Option<(usize, u64)> = None;
     for (place, value) in longest.iter().enumerate() {
         let value = *value;
         if indexes.insert(value, place).is_some() {
-            return Err(Violation::Twice { value });
+            return Err(Violation::Duplicate { value });
         }
         let (append, outcome) = appends.get(&value).ok_or(Violation::Invented { value })?;
         if *outcome == Outcome::Failed {
-            return Err(Violation::Refused { value });
+            return Err(Violation::FailedAppendVisible { value });
         }
         if let Some((_, later)) = latest.filter(|(invoked, _)| *invoked > append.returned) {
             return Err(Violation::Reordered {
@@ -132,28 +132,29 @@ fn check_read_lengths(
         .map(|(read, list)| (read.returned, list.len()))
         .collect();
     ended.sort_unstable();
-    let mut begun: Vec<(usize, usize)> = reads
+    let mut started: Vec<(usize, usize)> = reads
         .iter()
         .map(|(read, list)| (read.invoked, list.len()))
         .collect();
-    begun.sort_unstable();
+    started.sort_unstable();
     let (mut ended, mut acknowledged) = (ended.iter().peekable(), acknowledged.iter().peekable());
     let mut before = 0;
-    // The required element with the highest index. An element that no read contains sorts last.
-    let mut needed: Option<(usize, u64)> = None;
-    for (invoked, found) in begun {
+    // Among the elements that the read must contain, the one with the highest index. An element that no read contains
+    // sorts last.
+    let mut required: Option<(usize, u64)> = None;
+    for (invoked, found) in started {
         while let Some((_, length)) = ended.next_if(|(returned, _)| *returned < invoked) {
             before = before.max(*length);
         }
         while let Some((_, value)) = acknowledged.next_if(|(returned, _)| *returned < invoked) {
             let place = indexes.get(value).copied().unwrap_or(usize::MAX);
-            needed = needed.max(Some((place, *value)));
+            required = required.max(Some((place, *value)));
         }
-        if let Some((_, value)) = needed.filter(|(place, _)| *place >= found) {
+        if let Some((_, value)) = required.filter(|(place, _)| *place >= found) {
             return Err(Violation::Lost { value });
         }
         if found < before {
-            return Err(Violation::Back { found, before });
+            return Err(Violation::NonMonotonicRead { found, before });
         }
     }
     Ok(())
@@ -218,7 +219,7 @@ mod tests {
         );
         assert_eq!(
             verdict(&[read(&[1, 2, 1], 4, 5)]),
-            Violation::Twice { value: 1 }
+            Violation::Duplicate { value: 1 }
         );
         let unknown = [
             append(3, 4, usize::MAX, Outcome::Unknown),
@@ -239,14 +240,14 @@ mod tests {
         );
         assert_eq!(
             verdict(&[read(&[1, 2, 3], 8, 9), read(&[1, 2], 10, 11)]),
-            Violation::Back {
+            Violation::NonMonotonicRead {
                 found: 2,
                 before: 3
             }
         );
         assert_eq!(
             verdict(&[read(&[1, 2, 5], 8, 9)]),
-            Violation::Refused { value: 5 }
+            Violation::FailedAppendVisible { value: 5 }
         );
     }
 }

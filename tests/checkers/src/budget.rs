@@ -10,8 +10,8 @@ pub enum Violation {
     OverQuota { what: String, used: i64, hard: i64 },
 }
 
-/// Checks that the disruption budget's number of healthy pods remains. This holds as long as pods are removed only by
-/// eviction.
+/// Checks that at least as many pods are healthy as the PodDisruptionBudget requires. This holds as long as pods are
+/// removed only by eviction.
 pub fn within_disruption_budget(healthy: i64, desired: i64) -> Result<(), Violation> {
     if healthy < desired {
         return Err(Violation::TooFewPods { healthy, desired });

@@ -17,12 +17,12 @@ pub type ResourceVersions = BTreeMap<String, BTreeMap<String, u64>>;
 /// The resources that an xDS client currently has.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
-    held: ResourceVersions,
+    resources: ResourceVersions,
 }
 
 impl Client {
-    pub fn held(&self) -> &ResourceVersions {
-        &self.held
+    pub fn resources(&self) -> &ResourceVersions {
+        &self.resources
     }
 
     /// Applies a delta response: updates the changed resources, drops the removed ones, and keeps the rest.
@@ -32,7 +32,7 @@ impl Client {
         changed: impl IntoIterator<Item = (String, u64)>,
         removed: impl IntoIterator<Item = &'a str>,
     ) {
-        let held = self.held.entry(kind.to_owned()).or_default();
+        let held = self.resources.entry(kind.to_owned()).or_default();
         held.extend(changed);
         for name in removed {
             held.remove(name);
@@ -47,23 +47,23 @@ impl Client {
         complete: bool,
         resources: impl IntoIterator<Item = (String, u64)>,
     ) {
-        let held = self.held.entry(kind.to_owned()).or_default();
+        let held = self.resources.entry(kind.to_owned()).or_default();
         if complete {
             held.clear();
         }
         held.extend(resources);
     }
 
-    /// Drops the resources that are not in `wanted`, because nothing refers to them.
-    pub fn retain(&mut self, kind: &str, wanted: &BTreeSet<String>) {
-        if let Some(held) = self.held.get_mut(kind) {
-            held.retain(|name, _| wanted.contains(name));
+    /// Drops the resources that are not in `referenced`, because no other resource refers to them.
+    pub fn retain(&mut self, kind: &str, referenced: &BTreeSet<String>) {
+        if let Some(held) = self.resources.get_mut(kind) {
+            held.retain(|name, _| referenced.contains(name));
         }
     }
 
     /// Drops all resources, as after a restart of the client.
     pub fn reset(&mut self) {
-        self.held.clear();
+        self.resources.clear();
     }
 }
 
@@ -89,22 +89,22 @@ pub struct ControlPlaneOutage {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("{client} has version {held:?} of {kind} {name}, expected {anew:?}")]
+    #[error("{client} has version {held:?} of {kind} {name}, expected {expected:?}")]
     Diverged {
         client: String,
         kind: String,
         name: String,
         held: Option<u64>,
-        anew: Option<u64>,
+        expected: Option<u64>,
     },
     #[error("request {request} was served by two versions of its route, {one} and {other}")]
     Mixed { request: u64, one: u64, other: u64 },
-    #[error("request {request} was served by version {number} of {route}, which {why}")]
+    #[error("request {request} was served by version {number} of {route}, which {reason}")]
     NoVersion {
         request: u64,
         route: String,
         number: u64,
-        why: &'static str,
+        reason: &'static str,
     },
     #[error(
         "request {request} was served by version {number} of its route but arrived at {host}, which that version \
@@ -128,22 +128,22 @@ pub enum Violation {
 pub fn check_convergence(
     client: &str,
     held: &ResourceVersions,
-    anew: &ResourceVersions,
+    expected: &ResourceVersions,
 ) -> Option<Violation> {
-    let kinds: BTreeSet<&String> = held.keys().chain(anew.keys()).collect();
+    let kinds: BTreeSet<&String> = held.keys().chain(expected.keys()).collect();
     let empty = BTreeMap::new();
     for kind in kinds {
         let held = held.get(kind).unwrap_or(&empty);
-        let anew = anew.get(kind).unwrap_or(&empty);
-        let names: BTreeSet<&String> = held.keys().chain(anew.keys()).collect();
+        let expected = expected.get(kind).unwrap_or(&empty);
+        let names: BTreeSet<&String> = held.keys().chain(expected.keys()).collect();
         for name in names {
-            if held.get(name) != anew.get(name) {
+            if held.get(name) != expected.get(name) {
                 return Some(Violation::Diverged {
                     client: client.to_owned(),
                     kind: kind.clone(),
                     name: name.clone(),
                     held: held.get(name).copied(),
-                    anew: anew.get(name).copied(),
+                    expected: expected.get(name).copied(),
                 });
             }
         }
@@ -173,25 +173,25 @@ pub fn check_route_versions(
         let Some(number) = arrival.configuration else {
             continue;
         };
-        let no = |why| {
+        let invalid_version = |reason| {
             Some(Violation::NoVersion {
                 request,
                 route: arrival.route.clone(),
                 number,
-                why,
+                reason,
             })
         };
         let Some(version) = by_number.get(&number) else {
-            return no("never existed");
+            return invalid_version("never existed");
         };
         if version.route != arrival.route {
-            return no("belongs to another route");
+            return invalid_version("belongs to another route");
         }
         if version.invalid {
-            return no("should have been NACKed");
+            return invalid_version("should have been NACKed");
         }
         if version.began_ms > arrival.at_ms {
-            return no("was written later");
+            return invalid_version("was written later");
         }
         if !version.hosts.contains(&arrival.host) {
             return Some(Violation::WrongHost {
@@ -229,7 +229,7 @@ pub fn check_outage(
     let within =
         |request: &&Request| request.began_ms >= outage.from_ms && request.ended_ms <= outage.to_ms;
     for request in requests.iter().filter(within) {
-        match &request.ending {
+        match &request.outcome {
             RequestOutcome::Responded { status: 200, .. } => {
                 served.insert(request.proxy);
             }

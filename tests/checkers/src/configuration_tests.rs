@@ -12,24 +12,27 @@ fn resources(all: &[(&str, u64)]) -> Vec<(String, u64)> {
 #[test]
 fn delta_and_state_of_the_world_converge() {
     let mut delta = Client::default();
-    let mut world = Client::default();
+    let mut sotw = Client::default();
     delta.apply_delta("cds", resources(&[("a", 1), ("b", 1)]), []);
-    world.apply_state_of_the_world("cds", true, resources(&[("a", 1), ("b", 1)]));
+    sotw.apply_state_of_the_world("cds", true, resources(&[("a", 1), ("b", 1)]));
     delta.apply_delta("cds", resources(&[("c", 3)]), ["a"]);
-    world.apply_state_of_the_world("cds", true, resources(&[("b", 1), ("c", 3)]));
-    assert_eq!(delta.held(), world.held());
+    sotw.apply_state_of_the_world("cds", true, resources(&[("b", 1), ("c", 3)]));
+    assert_eq!(delta.resources(), sotw.resources());
     // For a type that is subscribed to by name, omitting a resource does not remove it.
-    world.apply_state_of_the_world("eds", false, resources(&[("b", 1)]));
-    world.apply_state_of_the_world("eds", false, resources(&[("c", 1)]));
+    sotw.apply_state_of_the_world("eds", false, resources(&[("b", 1)]));
+    sotw.apply_state_of_the_world("eds", false, resources(&[("c", 1)]));
     delta.apply_delta("eds", resources(&[("b", 1), ("c", 1), ("gone", 1)]), []);
     assert!(matches!(
-        check_convergence("it", delta.held(), world.held()),
-        Some(Violation::Diverged { name, held: Some(1), anew: None, .. }) if name == "gone"
+        check_convergence("it", delta.resources(), sotw.resources()),
+        Some(Violation::Diverged { name, held: Some(1), expected: None, .. }) if name == "gone"
     ));
     delta.retain("eds", &BTreeSet::from(["b".to_owned(), "c".to_owned()]));
-    assert_eq!(check_convergence("it", delta.held(), world.held()), None);
+    assert_eq!(
+        check_convergence("it", delta.resources(), sotw.resources()),
+        None
+    );
     delta.reset();
-    assert!(check_convergence("it", delta.held(), world.held()).is_some());
+    assert!(check_convergence("it", delta.resources(), sotw.resources()).is_some());
 }
 
 fn arrival(at_ms: u64, request: u64, configuration: u64, host: &str) -> Arrival {
@@ -114,7 +117,7 @@ fn a_control_plane_outage_must_not_affect_requests() {
         [Violation::Idle { proxy: 2 }]
     );
     let response = |body: &str| Request {
-        ending: RequestOutcome::Responded {
+        outcome: RequestOutcome::Responded {
             status: 503,
             body: body.to_owned(),
         },

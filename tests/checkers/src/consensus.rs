@@ -47,9 +47,9 @@ pub enum Violation {
 }
 
 /// Checks election safety: at most one leader in each term.
-pub fn check_leaders(seen: &[Leadership]) -> Result<(), Violation> {
+pub fn check_leaders(observations: &[Leadership]) -> Result<(), Violation> {
     let mut leaders: BTreeMap<u64, u64> = BTreeMap::new();
-    for Leadership { term, leader } in seen.iter().copied() {
+    for Leadership { term, leader } in observations.iter().copied() {
         let first = *leaders.entry(term).or_insert(leader);
         if first != leader {
             return Err(Violation::TwoLeaders {
@@ -64,9 +64,9 @@ pub fn check_leaders(seen: &[Leadership]) -> Result<(), Violation> {
 
 /// Checks state machine safety: all servers that have applied up to an index have the same state, including after a
 /// restart or a snapshot install.
-pub fn check_states(seen: &[Applied]) -> Result<(), Violation> {
+pub fn check_states(observations: &[Applied]) -> Result<(), Violation> {
     let mut states: BTreeMap<u64, &Applied> = BTreeMap::new();
-    for applied in seen {
+    for applied in observations {
         let first = *states.entry(applied.index).or_insert(applied);
         if first.digest != applied.digest {
             return Err(Violation::Diverged {
@@ -81,8 +81,8 @@ pub fn check_states(seen: &[Applied]) -> Result<(), Violation> {
 
 /// Checks that the cluster version is the same on all servers at an index and never decreases, because the log may
 /// contain commands of that version.
-pub fn check_cluster_versions(seen: &[VersionObservation]) -> Result<(), Violation> {
-    let mut in_order = seen.to_vec();
+pub fn check_cluster_versions(observations: &[VersionObservation]) -> Result<(), Violation> {
+    let mut in_order = observations.to_vec();
     // Sort the highest version of each index first, so that a lower one at the same index counts as a decrease.
     in_order.sort_by_key(|observed| (observed.index, std::cmp::Reverse(observed.level)));
     let mut before = 0;
@@ -124,30 +124,30 @@ mod tests {
         ];
         assert_eq!(check_cluster_versions(&increasing), Ok(()));
         for wrong in [observed(3, 9, 1), observed(3, 10, 1)] {
-            let seen = [&increasing[..], &[wrong]].concat();
+            let observations = [&increasing[..], &[wrong]].concat();
             let decreased = Violation::VersionDecreased {
                 index: wrong.index,
                 server: 3,
                 level: 1,
                 before: 2,
             };
-            assert_eq!(check_cluster_versions(&seen), Err(decreased));
+            assert_eq!(check_cluster_versions(&observations), Err(decreased));
         }
     }
 
     #[test]
     fn two_leaders_of_a_term_are_found() {
-        let seen = |pairs: &[(u64, u64)]| -> Vec<Leadership> {
+        let observations = |pairs: &[(u64, u64)]| -> Vec<Leadership> {
             let leadership = |&(term, leader): &(u64, u64)| Leadership { term, leader };
             pairs.iter().map(leadership).collect()
         };
         assert_eq!(
-            check_leaders(&seen(&[(1, 1), (2, 3), (1, 1), (3, 3)])),
+            check_leaders(&observations(&[(1, 1), (2, 3), (1, 1), (3, 3)])),
             Ok(())
         );
         let term = 2;
         assert_eq!(
-            check_leaders(&seen(&[(1, 1), (2, 3), (2, 1)])),
+            check_leaders(&observations(&[(1, 1), (2, 3), (2, 1)])),
             Err(Violation::TwoLeaders {
                 term,
                 first: 3,

@@ -31,7 +31,7 @@ pub enum Violation {
     )]
     Invented { found: u64, most: u64 },
     #[error("a read returned {found}, but an earlier read returned {before}")]
-    Back { found: u64, before: u64 },
+    NonMonotonicRead { found: u64, before: u64 },
 }
 
 /// Prefix sums of amounts by history position.
@@ -95,7 +95,7 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
             before = before.max(*earlier);
         }
         if found < before {
-            return Err(Violation::Back { found, before });
+            return Err(Violation::NonMonotonicRead { found, before });
         }
     }
     Ok(())
@@ -152,7 +152,7 @@ mod tests {
         );
         assert_eq!(
             verdict(&[read(11, 9, 10), read(9, 11, 12)]),
-            Err(Violation::Back {
+            Err(Violation::NonMonotonicRead {
                 found: 9,
                 before: 11
             })

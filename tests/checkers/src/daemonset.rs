@@ -50,7 +50,10 @@ pub fn one_pod_per_node(by_node: &BTreeMap<String, NodePods>, surge: i64) -> Res
 }
 
 /// Checks a rolling update against its bounds. This holds as long as the nodes and their pods are healthy.
-pub fn within(by_node: &BTreeMap<String, NodePods>, bounds: Bounds) -> Result<(), Violation> {
+pub fn within_rollout_bounds(
+    by_node: &BTreeMap<String, NodePods>,
+    bounds: Bounds,
+) -> Result<(), Violation> {
     let Bounds { surge, unavailable } = bounds;
     one_pod_per_node(by_node, surge)?;
     let nodes = |predicate: fn(&NodePods) -> bool| -> Vec<String> {
@@ -107,14 +110,20 @@ mod tests {
             surge: 0,
             unavailable: 1,
         };
-        assert_eq!(within(&pods_by_node(&[(1, 1), (1, 0)]), one_gone), Ok(()));
-        assert!(within(&pods_by_node(&[(0, 0), (1, 0)]), one_gone).is_err());
+        assert_eq!(
+            within_rollout_bounds(&pods_by_node(&[(1, 1), (1, 0)]), one_gone),
+            Ok(())
+        );
+        assert!(within_rollout_bounds(&pods_by_node(&[(0, 0), (1, 0)]), one_gone).is_err());
         let one_more = Bounds {
             surge: 1,
             unavailable: 0,
         };
-        assert_eq!(within(&pods_by_node(&[(2, 1), (1, 1)]), one_more), Ok(()));
-        assert!(within(&pods_by_node(&[(2, 1), (2, 1)]), one_more).is_err());
-        assert!(within(&pods_by_node(&[(1, 0), (1, 1)]), one_more).is_err());
+        assert_eq!(
+            within_rollout_bounds(&pods_by_node(&[(2, 1), (1, 1)]), one_more),
+            Ok(())
+        );
+        assert!(within_rollout_bounds(&pods_by_node(&[(2, 1), (2, 1)]), one_more).is_err());
+        assert!(within_rollout_bounds(&pods_by_node(&[(1, 0), (1, 1)]), one_more).is_err());
     }
 }

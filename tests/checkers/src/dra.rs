@@ -10,9 +10,9 @@ pub struct Allocation {
     pub device: String,
     /// The node that the device is on.
     pub node: String,
-    /// The allocated `share` out of the total capacity `of`. Both are 1 for an exclusive device.
+    /// The allocated amount. `capacity` is the device's total. Both are 1 for an exclusive device.
     pub share: u64,
-    pub of: u64,
+    pub capacity: u64,
     /// The pods that the claim is reserved for.
     pub pods: Vec<String>,
 }
@@ -26,12 +26,12 @@ pub enum Violation {
 }
 
 pub fn not_overallocated(allocations: &[Allocation]) -> Result<(), Violation> {
-    let mut given: BTreeMap<&str, (u64, Vec<String>)> = BTreeMap::new();
+    let mut allocated: BTreeMap<&str, (u64, Vec<String>)> = BTreeMap::new();
     for allocation in allocations {
-        let (sum, claims) = given.entry(&allocation.device).or_default();
+        let (sum, claims) = allocated.entry(&allocation.device).or_default();
         *sum += allocation.share;
         claims.push(allocation.claim.clone());
-        if *sum > allocation.of {
+        if *sum > allocation.capacity {
             return Err(Violation::Overallocated {
                 device: allocation.device.clone(),
                 claims: claims.clone(),
@@ -41,14 +41,16 @@ pub fn not_overallocated(allocations: &[Allocation]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that a pod has allocated devices, all on its node. This holds for a pod that needs devices from its binding
-/// until it terminates.
+/// Checks that a pod has allocated devices, all on its node. For a pod that needs devices, this holds from the time it
+/// is bound until it terminates.
 pub fn devices_on_node(allocations: &[Allocation], pod: &str, node: &str) -> Result<(), Violation> {
-    let mut own = allocations
+    let mut pod_allocations = allocations
         .iter()
         .filter(|allocation| allocation.pods.iter().any(|it| it == pod))
         .peekable();
-    match own.peek().is_some() && own.all(|allocation| allocation.node == node) {
+    match pod_allocations.peek().is_some()
+        && pod_allocations.all(|allocation| allocation.node == node)
+    {
         true => Ok(()),
         false => Err(Violation::WrongNode {
             pod: pod.to_owned(),
@@ -67,7 +69,7 @@ mod tests {
             device: "d".into(),
             node: "n".into(),
             share,
-            of,
+            capacity: of,
             pods: vec!["p".into()],
         }
     }

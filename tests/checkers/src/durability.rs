@@ -140,12 +140,13 @@ mod tests {
 
     #[test]
     fn a_store_without_the_newest_write_is_found() {
-        let of = |pairs: &[(&str, u64)]| pairs.iter().map(|(k, v)| (k.to_string(), *v)).collect();
-        let acknowledged = of(&[("a", 3), ("b", 5)]);
-        let stored_revisions = of(&[("a", 3), ("b", 5), ("c", 4)]);
+        let revisions =
+            |pairs: &[(&str, u64)]| pairs.iter().map(|(k, v)| (k.to_string(), *v)).collect();
+        let acknowledged = revisions(&[("a", 3), ("b", 5)]);
+        let stored_revisions = revisions(&[("a", 3), ("b", 5), ("c", 4)]);
         assert_eq!(check_newest(&acknowledged, &stored_revisions), Ok(()));
-        assert!(check_newest(&acknowledged, &of(&[("a", 3), ("b", 4)])).is_err());
-        assert!(check_newest(&acknowledged, &of(&[("a", 3)])).is_err());
+        assert!(check_newest(&acknowledged, &revisions(&[("a", 3), ("b", 4)])).is_err());
+        assert!(check_newest(&acknowledged, &revisions(&[("a", 3)])).is_err());
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub enum Violation {
         other: String,
     },
     #[error("{one:?} and {other:?} held the lease at the same time")]
-    Together { one: Tenure, other: Tenure },
+    Overlap { one: Tenure, other: Tenure },
     #[error("{later:?} followed {earlier:?} without a greater token")]
     NotGreater { earlier: Tenure, later: Tenure },
     #[error(
@@ -60,7 +60,7 @@ pub fn check(tenures: &[Tenure], guarded: &[Guarded]) -> Result<(), Violation> {
     for pair in in_order.windows(2) {
         let (earlier, later) = (pair[0], pair[1]);
         if later.from_ms < earlier.until_ms {
-            return Err(Violation::Together {
+            return Err(Violation::Overlap {
                 one: earlier.clone(),
                 other: later.clone(),
             });
@@ -116,7 +116,7 @@ mod tests {
         let with = |other| check(&[valid.as_slice(), &[other]].concat(), &[]);
         assert!(matches!(
             with(tenure("c", 3, 29, 40)),
-            Err(Violation::Together { .. })
+            Err(Violation::Overlap { .. })
         ));
         assert!(matches!(
             with(tenure("c", 2, 30, 40)),

@@ -69,7 +69,7 @@ pub enum Violation {
 }
 
 /// Checks a Job against its limits. This holds as long as only the Job controller deletes its pods.
-pub fn within(progress: &Progress, limits: &Limits) -> Result<(), Violation> {
+pub fn within_limits(progress: &Progress, limits: &Limits) -> Result<(), Violation> {
     let Limits {
         completions,
         parallelism,
@@ -93,7 +93,8 @@ pub fn within(progress: &Progress, limits: &Limits) -> Result<(), Violation> {
             completions,
         });
     }
-    // Pods that run concurrently with the one that exceeds the backoff limit fail with it.
+    // When one pod exceeds the backoff limit, the pods that run concurrently with it fail too, so up to `parallelism`
+    // further failures are allowed.
     if failed > back_off + parallelism {
         return Err(Violation::TooManyFailures {
             failed,
@@ -182,12 +183,12 @@ mod tests {
 
     #[test]
     fn a_job_stays_within_its_limits() {
-        assert_eq!(within(&progress(3, 3, 2, 3), &LIMITS), Ok(()));
+        assert_eq!(within_limits(&progress(3, 3, 2, 3), &LIMITS), Ok(()));
         let any = Limits {
             completions: None,
             ..LIMITS
         };
-        assert_eq!(within(&progress(4, 0, 0, 4), &any), Ok(()));
+        assert_eq!(within_limits(&progress(4, 0, 0, 4), &any), Ok(()));
         for (wrong, expected) in [
             (
                 progress(0, 0, 3, 0),
@@ -197,7 +198,7 @@ mod tests {
             (progress(0, 4, 0, 0), "4 pods failed"),
             (progress(2, 0, 0, 1), "2 pods are counted"),
         ] {
-            let found = within(&wrong, &LIMITS).unwrap_err().to_string();
+            let found = within_limits(&wrong, &LIMITS).unwrap_err().to_string();
             assert!(found.starts_with(expected), "{found}");
         }
     }

@@ -18,7 +18,7 @@ use crate::history::{Action, History, HistoryError, Operation, Outcome, Value};
 /// Trireme's workloads need thousands.
 pub const MAX_CONFIGURATIONS: usize = 1_000_000;
 
-/// Maximum number of configuration comparisons for one key, which take a few seconds.
+/// Maximum number of configuration comparisons for one key. Reaching it takes a few seconds.
 pub const MAX_COMPARISONS: usize = 10_000_000;
 
 /// The reason why a history is not accepted.
@@ -77,7 +77,7 @@ enum Verdict {
     Exhausted,
 }
 
-/// The unknown operations that have taken effect, as a nonzero count per class.
+/// The operations with an unknown outcome that have taken effect, as (class index, count) pairs with nonzero counts.
 type Used = Vec<(u32, u32)>;
 
 /// A search state: which operations have taken effect, and the resulting value.
@@ -102,8 +102,8 @@ impl Frontier {
     }
 }
 
-/// A class of unknown operations with the same action. They are interchangeable once invoked, so they are used in
-/// invocation order.
+/// A class of operations that have an unknown outcome and the same action. They are interchangeable once invoked, so
+/// they are used in invocation order.
 struct Class {
     action: Action,
     invoked: Vec<usize>,
@@ -115,8 +115,8 @@ struct Search {
     classes: Vec<Class>,
     /// The classes, indexed by the value that they write.
     setters: BTreeMap<Value, Vec<u32>>,
-    /// Memo of failed configurations. At the same frontier, having used more unknown operations never helps, so only
-    /// the minimal sets are kept.
+    /// Memoized configurations from which the search failed. At the same frontier, having used more unknown operations
+    /// never helps, so only the minimal sets are kept.
     failed: BTreeMap<Frontier, Vec<Used>>,
     memoized: usize,
     comparisons_left: usize,
@@ -131,7 +131,7 @@ fn count(used: &Used, class: u32) -> u32 {
         .map_or(0, |position| used[position].1)
 }
 
-fn one_more(used: &Used, class: u32) -> Used {
+fn incremented(used: &Used, class: u32) -> Used {
     let mut used = used.clone();
     match used.binary_search_by_key(&class, |(class, _)| *class) {
         Ok(position) => used[position].1 += 1,
@@ -141,7 +141,7 @@ fn one_more(used: &Used, class: u32) -> Used {
 }
 
 /// Returns true if `less` is a sub-multiset of `more`.
-fn contained(less: &Used, more: &Used) -> bool {
+fn is_subset(less: &Used, more: &Used) -> bool {
     less.iter().all(|(class, n)| count(more, *class) >= *n)
 }
 
@@ -227,7 +227,7 @@ impl Search {
             .is_some_and(|failed| {
                 failed
                     .iter()
-                    .any(|less| contained(less, &configuration.used))
+                    .any(|less| is_subset(less, &configuration.used))
             })
     }
 
@@ -235,7 +235,7 @@ impl Search {
         let failed = self.failed.entry(configuration.frontier).or_default();
         let before = failed.len();
         self.comparisons_left = self.comparisons_left.saturating_sub(before);
-        failed.retain(|more| !contained(&configuration.used, more));
+        failed.retain(|more| !is_subset(&configuration.used, more));
         self.memoized -= before - failed.len();
         failed.push(configuration.used);
         self.memoized += 1;
@@ -289,7 +289,8 @@ impl Search {
         for index in candidates {
             self.linearize(from, index, earliest_return, &mut next);
         }
-        // Try fewer unknown operations first. If that fails, supersets need not be tried.
+        // Try the successors that use fewer unknown operations first. If one fails, those that use a superset of its
+        // operations need not be tried.
         next.sort_by_key(|configuration| {
             let used = configuration.used.iter();
             used.map(|(_, count)| *count).sum::<u32>()
@@ -325,7 +326,7 @@ impl Search {
         match (operation.action, operation.outcome) {
             (Action::Write(new), _) => reached(from.used.clone(), new),
             (Action::Read, Outcome::Read(value)) => {
-                for used in self.ways_to(value, present, &from.used, before) {
+                for used in self.paths_to(value, present, &from.used, before) {
                     reached(used, value);
                 }
             }
@@ -335,7 +336,7 @@ impl Search {
                 } else {
                     for value in self.setters.keys() {
                         if *value != expected {
-                            for used in self.ways_to(*value, present, &from.used, before) {
+                            for used in self.paths_to(*value, present, &from.used, before) {
                                 reached(used, *value);
                             }
                         }
@@ -343,7 +344,7 @@ impl Search {
                 }
             }
             (Action::CompareAndSwap { expected, new }, _) => {
-                for used in self.ways_to(expected, present, &from.used, before) {
+                for used in self.paths_to(expected, present, &from.used, before) {
                     reached(used, new);
                 }
             }
@@ -352,16 +353,16 @@ impl Search {
         }
     }
 
-    /// Returns each way in which unknown operations invoked before position `before` can change the value from `from`
-    /// to `wanted`, as the resulting `Used` set.
-    fn ways_to(&self, wanted: Value, from: Value, used: &Used, before: usize) -> Vec<Used> {
-        if wanted == from {
+    /// Returns each sequence of unknown operations, invoked before position `before`, that can change the value from
+    /// `from` to `target`. Each sequence is returned as the resulting `Used` set.
+    fn paths_to(&self, target: Value, from: Value, used: &Used, before: usize) -> Vec<Used> {
+        if target == from {
             return vec![used.clone()];
         }
-        let mut ways = Vec::new();
+        let mut paths = Vec::new();
         // Search backwards along compare-and-swaps. Each entry has a required value, the operations used from there to
-        // `wanted`, and the values on that path, which must not be revisited.
-        let mut needs = vec![(wanted, used.clone(), vec![wanted])];
+        // `target`, and the values on that path, which must not be revisited.
+        let mut needs = vec![(target, used.clone(), vec![target])];
         while let Some((needed, used, path)) = needs.pop() {
             for index in self.setters.get(&needed).into_iter().flatten() {
                 let class = &self.classes[*index as usize];
@@ -369,7 +370,7 @@ impl Search {
                 if invoked.is_none_or(|invoked| *invoked >= before) {
                     continue;
                 }
-                let used = one_more(&used, *index);
+                let used = incremented(&used, *index);
                 match class.action {
                     Action::CompareAndSwap { expected, .. } if expected != from => {
                         if !path.contains(&expected) {
@@ -378,11 +379,11 @@ impl Search {
                             needs.push((expected, used, path));
                         }
                     }
-                    _ => ways.push(used),
+                    _ => paths.push(used),
                 }
             }
         }
-        ways
+        paths
     }
 }
 

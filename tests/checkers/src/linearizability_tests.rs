@@ -235,14 +235,14 @@ fn one_wrong_response_among_a_thousand_operations_is_found() {
             let operations = operations(&history);
             let mut search = Search::new(&operations, None);
             let verdict = search.run();
-            let remembered = search.memoized;
+            let memoized = search.memoized;
             assert!(
                 matches!(verdict, Verdict::Stuck),
                 "seed {seed} {values} {lost_percent}"
             );
             assert!(
-                remembered < 200_000,
-                "seed {seed} {values} {lost_percent}: {remembered}"
+                memoized < 200_000,
+                "seed {seed} {values} {lost_percent}: {memoized}"
             );
         }
     }

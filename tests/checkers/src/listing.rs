@@ -176,7 +176,7 @@ pub fn check(listing: &Listing, writes: &[Write], compacted: u64) -> Result<(), 
 mod tests {
     use super::*;
 
-    fn truth() -> Vec<Write> {
+    fn actual_writes() -> Vec<Write> {
         let write = |revision, key: &str, value| Write {
             revision,
             key: key.to_owned(),
@@ -211,13 +211,13 @@ mod tests {
             limit,
             pages,
         };
-        check(&listing, &truth(), compacted)
+        check(&listing, &actual_writes(), compacted)
     }
 
     #[test]
     fn pages_of_one_revision_make_a_list() {
-        let whole = page(4, &[("a/x", 1), ("a/y", 2), ("a/z", 4)], false);
-        assert_eq!(verdict(0, vec![whole], 0), Ok(()));
+        let complete = page(4, &[("a/x", 1), ("a/y", 2), ("a/z", 4)], false);
+        assert_eq!(verdict(0, vec![complete], 0), Ok(()));
         let first = page(4, &[("a/x", 1), ("a/y", 2)], true);
         let second = page(4, &[("a/z", 4)], false);
         assert_eq!(verdict(2, vec![first.clone(), second], 0), Ok(()));

@@ -28,15 +28,18 @@ pub enum Violation {
         one: ProcessLifetime,
         other: ProcessLifetime,
     },
-    #[error("pod {} was started {} ms after it had been deleted: {life:?}", .life.pod, .life.from_ms - .gone_ms)]
-    Again { life: ProcessLifetime, gone_ms: u64 },
+    #[error("pod {} was started {} ms after it had been deleted: {lifetime:?}", .life.pod, .life.from_ms - .gone_ms)]
+    StartedAfterDeletion {
+        lifetime: ProcessLifetime,
+        gone_ms: u64,
+    },
 }
 
 /// Checks the lifetimes of single-container pods.
-pub fn check(lives: &[ProcessLifetime], gone: &[Deletion]) -> Result<(), Violation> {
-    let mut lives: Vec<&ProcessLifetime> = lives.iter().collect();
-    lives.sort_by(|a, b| (&a.pod, a.from_ms).cmp(&(&b.pod, b.from_ms)));
-    for pair in lives.windows(2) {
+pub fn check(lifetimes: &[ProcessLifetime], gone: &[Deletion]) -> Result<(), Violation> {
+    let mut lifetimes: Vec<&ProcessLifetime> = lifetimes.iter().collect();
+    lifetimes.sort_by(|a, b| (&a.pod, a.from_ms).cmp(&(&b.pod, b.from_ms)));
+    for pair in lifetimes.windows(2) {
         let (one, other) = (pair[0], pair[1]);
         if one.pod == other.pod && other.from_ms <= one.until_ms {
             return Err(Violation::Twice {
@@ -46,12 +49,12 @@ pub fn check(lives: &[ProcessLifetime], gone: &[Deletion]) -> Result<(), Violati
         }
     }
     for gone in gone {
-        let again = lives
+        let again = lifetimes
             .iter()
             .find(|life| life.pod == gone.pod && life.from_ms > gone.at_ms);
         if let Some(life) = again {
-            return Err(Violation::Again {
-                life: (*life).clone(),
+            return Err(Violation::StartedAfterDeletion {
+                lifetime: (*life).clone(),
                 gone_ms: gone.at_ms,
             });
         }
@@ -63,7 +66,7 @@ pub fn check(lives: &[ProcessLifetime], gone: &[Deletion]) -> Result<(), Violati
 mod tests {
     use super::*;
 
-    fn life(pod: &str, process: i32, from_ms: u64, until_ms: u64) -> ProcessLifetime {
+    fn lifetime(pod: &str, process: i32, from_ms: u64, until_ms: u64) -> ProcessLifetime {
         ProcessLifetime {
             pod: pod.to_owned(),
             process,
@@ -75,9 +78,9 @@ mod tests {
     #[test]
     fn a_pod_runs_at_most_once_and_not_after_deletion() {
         let restarted = [
-            life("a", 1, 0, 10),
-            life("b", 2, 5, 40),
-            life("a", 3, 11, 20),
+            lifetime("a", 1, 0, 10),
+            lifetime("b", 2, 5, 40),
+            lifetime("a", 3, 11, 20),
         ];
         let gone = |at_ms| Deletion {
             pod: "a".into(),
@@ -86,9 +89,9 @@ mod tests {
         assert_eq!(check(&restarted, &[gone(15)]), Ok(()));
         assert!(matches!(
             check(&restarted, &[gone(10)]),
-            Err(Violation::Again { gone_ms: 10, .. })
+            Err(Violation::StartedAfterDeletion { gone_ms: 10, .. })
         ));
-        let both = [&restarted[..], &[life("a", 4, 20, 30)]].concat();
+        let both = [&restarted[..], &[lifetime("a", 4, 20, 30)]].concat();
         assert!(matches!(check(&both, &[]), Err(Violation::Twice { .. })));
     }
 }

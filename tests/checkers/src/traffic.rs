@@ -44,9 +44,9 @@ pub struct Sample {
     pub counts: BreakerCounts,
     /// Number of requests waiting for a connection, including those on a removed earlier instance of this cluster.
     pub waiting: u32,
-    /// Number of pools that may still have connections: one per host, configured or not, and worker. The same number is
-    /// added for each recent change of the cluster's configuration, because in-flight requests finish on their old
-    /// pool.
+    /// Number of connection pools that may still have connections. There is one per host (including removed hosts) and
+    /// worker. That number is added again for each recent change of the cluster's configuration, because in-flight
+    /// requests finish on their old pool.
     pub pools: u32,
     /// A cluster that a route refers to but that does not exist.
     pub dangling: Option<String>,
@@ -95,7 +95,7 @@ pub struct Request {
     pub cluster: String,
     pub began_ms: u64,
     pub ended_ms: u64,
-    pub ending: RequestOutcome,
+    pub outcome: RequestOutcome,
     /// The route version named in the response.
     pub configuration: Option<u64>,
 }
@@ -139,7 +139,7 @@ pub enum Violation {
     #[error("request {id} got {ending:?} instead of exactly one response")]
     NotOneResponse { id: u64, ending: RequestOutcome },
     #[error("{failed} of {requests} requests failed; the first got {first:?}")]
-    Disturbed {
+    RequestsFailed {
         failed: usize,
         requests: usize,
         first: RequestOutcome,
@@ -147,7 +147,7 @@ pub enum Violation {
     #[error(
         "at {at_ms} ms request {request} arrived at {host}, which proxy {proxy} had ejected since {since_ms} ms"
     )]
-    ToEjected {
+    SentToEjectedHost {
         at_ms: u64,
         request: u64,
         host: String,
@@ -158,7 +158,7 @@ pub enum Violation {
         "at {at_ms} ms request {request} arrived at {host}, which had not been an endpoint at proxy {proxy} since \
          {since_ms} ms"
     )]
-    ToUnknown {
+    SentToRemovedHost {
         at_ms: u64,
         request: u64,
         host: String,
@@ -169,7 +169,7 @@ pub enum Violation {
         "at {at_ms} ms proxy {proxy} had ejected {ejected} of {hosts} hosts of {cluster}, more than the maximum of \
          {percent} %"
     )]
-    OverCap {
+    MaxEjectionExceeded {
         at_ms: u64,
         proxy: u64,
         cluster: String,
@@ -203,7 +203,7 @@ pub enum Violation {
     #[error(
         "request {request} was attempted {attempts} times, but at most {allowed} attempts are allowed"
     )]
-    Amplified {
+    TooManyAttempts {
         request: u64,
         attempts: u32,
         allowed: u32,
@@ -227,7 +227,7 @@ pub enum Violation {
         hosts: usize,
     },
     #[error("at {at_ms} ms a route of proxy {proxy} referred to the missing cluster {cluster}")]
-    HalfApplied {
+    DanglingCluster {
         at_ms: u64,
         proxy: u64,
         cluster: String,
@@ -270,7 +270,7 @@ impl<'a> Timeline<'a> {
         &self.samples[start..end]
     }
 
-    fn panics(&self, sample: &Sample) -> bool {
+    fn is_in_panic_mode(&self, sample: &Sample) -> bool {
         let healthy = sample.hosts.iter().filter(|host| !host.ejected).count() as u64;
         100 * healthy < self.bounds.panic_percent * sample.hosts.len() as u64
     }
@@ -278,7 +278,7 @@ impl<'a> Timeline<'a> {
     /// Returns true if the load balancer may select the host.
     fn available(&self, sample: &Sample, name: &str) -> bool {
         let host = sample.hosts.iter().find(|host| host.name == name);
-        host.is_some_and(|host| !host.ejected || self.panics(sample))
+        host.is_some_and(|host| !host.ejected || self.is_in_panic_mode(sample))
     }
 
     /// Returns the time of the first sample if all samples satisfy the predicate.
@@ -290,8 +290,9 @@ impl<'a> Timeline<'a> {
             .then_some(first.at_ms)
     }
 
-    /// Returns the earliest time at which an arrival's host may have been selected. A request whose host was selected
-    /// before a moment without pending requests was sent by that moment, and arrives within the transit time.
+    /// Returns the earliest time at which the host of an arrival may have been selected. If a sample shows no pending
+    /// requests, every request whose host was selected earlier had been sent by then, and arrives within the transit
+    /// time.
     fn earliest_selection(&self, arrival: &Arrival) -> u64 {
         let sent_ms = arrival.at_ms.saturating_sub(arrival.transit_ms);
         let earliest_ms = sent_ms.saturating_sub(self.bounds.wait_ms);
@@ -320,7 +321,7 @@ impl<'a> Timeline<'a> {
         let host = arrival.host.clone();
         let known = |sample: &Sample| sample.hosts.iter().any(|one| one.name == host);
         if let Some(since_ms) = self.since(samples, |sample| !known(sample)) {
-            return Err(Violation::ToUnknown {
+            return Err(Violation::SentToRemovedHost {
                 at_ms,
                 request,
                 host,
@@ -330,7 +331,7 @@ impl<'a> Timeline<'a> {
         }
         let unavailable = |sample: &Sample| known(sample) && !self.available(sample, &host);
         if let Some(since_ms) = self.since(samples, unavailable) {
-            return Err(Violation::ToEjected {
+            return Err(Violation::SentToEjectedHost {
                 at_ms,
                 request,
                 host,
@@ -350,7 +351,7 @@ impl<'a> Timeline<'a> {
         let request = first.request;
         let attempts = (arrivals.len() as u32).max(last.attempt);
         if attempts > allowed {
-            return Err(Violation::Amplified {
+            return Err(Violation::TooManyAttempts {
                 request,
                 attempts,
                 allowed,
@@ -366,7 +367,8 @@ impl<'a> Timeline<'a> {
                     !tried.contains(name)
                         && samples.iter().all(|sample| self.available(sample, name))
                 });
-                // Attempts that never arrived went to unobserved hosts.
+                // An attempt that never arrived went to an unknown host, so skip one untried host for each such
+                // attempt.
                 let unseen = (arrival.attempt as usize).saturating_sub(1 + tried.len());
                 if let Some(other) = untried.nth(unseen) {
                     return Err(Violation::SameHost {
@@ -412,18 +414,18 @@ impl<'a> Timeline<'a> {
     }
 
     fn check_transitions(&self) -> Result<(), Violation> {
-        let mut most = 0;
+        let mut max_active = 0;
         for (index, sample) in self.samples.iter().enumerate() {
             let (at_ms, proxy, cluster) = (sample.at_ms, sample.proxy, sample.cluster.clone());
             if let Some(missing) = &sample.dangling {
-                return Err(Violation::HalfApplied {
+                return Err(Violation::DanglingCluster {
                     at_ms,
                     proxy,
                     cluster: missing.clone(),
                 });
             }
-            most = most.max(sample.counts.requests + sample.counts.pending);
-            let share = u64::from(most) * self.bounds.retry_budget_percent / 100;
+            max_active = max_active.max(sample.counts.requests + sample.counts.pending);
+            let share = u64::from(max_active) * self.bounds.retry_budget_percent / 100;
             self.check_limits(sample, u32::try_from(share).unwrap_or(u32::MAX))?;
             let Some(before) = index.checked_sub(1).map(|index| self.samples[index]) else {
                 continue;
@@ -450,7 +452,7 @@ impl<'a> Timeline<'a> {
             let (ejected, hosts) = (count(sample), sample.hosts.len() as u64);
             let percent = self.bounds.max_ejection_percent;
             if ejected > count(before) && 100 * ejected > percent * hosts {
-                return Err(Violation::OverCap {
+                return Err(Violation::MaxEjectionExceeded {
                     at_ms,
                     proxy,
                     cluster,
@@ -476,7 +478,7 @@ impl<'a> Timeline<'a> {
     /// Checks that a request did not get "no healthy upstream" while panic mode was enabled and the cluster always had
     /// hosts.
     fn check_no_host(&self, request: &Request) -> Result<(), Violation> {
-        let RequestOutcome::Responded { body, .. } = &request.ending else {
+        let RequestOutcome::Responded { body, .. } = &request.outcome else {
             return Ok(());
         };
         if self.bounds.panic_percent == 0 || body != NO_HOST {
@@ -515,7 +517,7 @@ impl Traffic {
     /// Returns true if a request got one complete response, or if a proxy or upstream outage explains a missing or
     /// truncated one.
     fn has_valid_outcome(&self, request: &Request, arrivals: &[&Arrival]) -> bool {
-        let out = || {
+        let proxy_was_down = || {
             self.outages.iter().any(|outage| {
                 outage.proxy == request.proxy
                     && outage.from_ms <= request.ended_ms
@@ -531,10 +533,10 @@ impl Traffic {
                         && arrival.at_ms <= it.to_ms
                 })
         };
-        match request.ending {
+        match request.outcome {
             RequestOutcome::Responded { .. } => true,
-            RequestOutcome::Truncated => out() || arrivals.iter().any(broken),
-            RequestOutcome::Closed => out(),
+            RequestOutcome::Truncated => proxy_was_down() || arrivals.iter().any(broken),
+            RequestOutcome::Closed => proxy_was_down(),
             RequestOutcome::TimedOut | RequestOutcome::Surplus => false,
         }
     }
@@ -569,7 +571,7 @@ pub fn check(traffic: &Traffic, bounds: &BTreeMap<String, Bounds>) -> Vec<Violat
         }
         Err(Violation::NotOneResponse {
             id: request.id,
-            ending: request.ending.clone(),
+            ending: request.outcome.clone(),
         })
     })));
     fn find<'a, 'b>(
@@ -607,15 +609,15 @@ fn first(results: impl IntoIterator<Item = Result<(), Violation>>) -> Option<Vio
 
 /// Checks that every request got status 200. This holds when there are no faults, even while pods, routes and subsets
 /// are replaced.
-pub fn check_undisturbed(endings: &[RequestOutcome]) -> Result<(), Violation> {
+pub fn check_all_succeeded(outcomes: &[RequestOutcome]) -> Result<(), Violation> {
     let is_success =
         |ending: &&RequestOutcome| matches!(ending, RequestOutcome::Responded { status: 200, .. });
-    let mut failed = endings.iter().filter(|ending| !is_success(ending));
+    let mut failed = outcomes.iter().filter(|ending| !is_success(ending));
     match failed.next() {
         None => Ok(()),
-        Some(first) => Err(Violation::Disturbed {
+        Some(first) => Err(Violation::RequestsFailed {
             failed: 1 + failed.count(),
-            requests: endings.len(),
+            requests: outcomes.len(),
             first: first.clone(),
         }),
     }

@@ -64,12 +64,16 @@ pub(crate) fn request(id: u64, ending: RequestOutcome) -> Request {
         cluster: "c".into(),
         began_ms: 500,
         ended_ms: 600,
-        ending,
+        outcome: ending,
         configuration: None,
     }
 }
 
-fn found(samples: Vec<Sample>, arrivals: Vec<Arrival>, requests: Vec<Request>) -> Vec<Violation> {
+fn violations(
+    samples: Vec<Sample>,
+    arrivals: Vec<Arrival>,
+    requests: Vec<Request>,
+) -> Vec<Violation> {
     let traffic = Traffic {
         requests,
         arrivals,
@@ -85,7 +89,7 @@ fn each_request_gets_one_response() {
         status: 503,
         body: String::new(),
     };
-    assert_eq!(found(vec![], vec![], vec![request(1, response())]), []);
+    assert_eq!(violations(vec![], vec![], vec![request(1, response())]), []);
     for ending in [
         RequestOutcome::Closed,
         RequestOutcome::TimedOut,
@@ -94,7 +98,7 @@ fn each_request_gets_one_response() {
     ] {
         let requests = vec![request(1, response()), request(2, ending.clone())];
         assert_eq!(
-            found(vec![], vec![], requests),
+            violations(vec![], vec![], requests),
             [Violation::NotOneResponse { id: 2, ending }]
         );
     }
@@ -103,7 +107,7 @@ fn each_request_gets_one_response() {
         ..arrival(550, 2, 1, "a")
     };
     assert_eq!(
-        found(
+        violations(
             vec![],
             vec![cut],
             vec![request(2, RequestOutcome::Truncated)]
@@ -115,23 +119,35 @@ fn each_request_gets_one_response() {
 #[test]
 fn ejected_hosts_receive_only_earlier_or_panic_mode_requests() {
     let samples = || vec![sample(0, "abc", 1), sample(1000, "Abc", 1)];
-    assert_eq!(found(samples(), vec![arrival(1050, 1, 1, "a")], vec![]), []);
+    assert_eq!(
+        violations(samples(), vec![arrival(1050, 1, 1, "a")], vec![]),
+        []
+    );
     assert!(matches!(
-        found(samples(), vec![arrival(1200, 1, 1, "a")], vec![])[..],
-        [Violation::ToEjected { since_ms: 1000, .. }]
+        violations(samples(), vec![arrival(1200, 1, 1, "a")], vec![])[..],
+        [Violation::SentToEjectedHost { since_ms: 1000, .. }]
     ));
-    assert_eq!(found(samples(), vec![arrival(1200, 1, 1, "b")], vec![]), []);
+    assert_eq!(
+        violations(samples(), vec![arrival(1200, 1, 1, "b")], vec![]),
+        []
+    );
     let panic = vec![sample(0, "AbC", 1)];
-    assert_eq!(found(panic, vec![arrival(1200, 1, 1, "a")], vec![]), []);
+    assert_eq!(
+        violations(panic, vec![arrival(1200, 1, 1, "a")], vec![]),
+        []
+    );
 }
 
 #[test]
 fn removed_hosts_receive_no_requests() {
     let samples = || vec![sample(0, "abc", 1), sample(1000, "bc", 1)];
-    assert_eq!(found(samples(), vec![arrival(1101, 1, 1, "a")], vec![]), []);
+    assert_eq!(
+        violations(samples(), vec![arrival(1101, 1, 1, "a")], vec![]),
+        []
+    );
     assert!(matches!(
-        found(samples(), vec![arrival(1102, 1, 1, "a")], vec![])[..],
-        [Violation::ToUnknown { .. }]
+        violations(samples(), vec![arrival(1102, 1, 1, "a")], vec![])[..],
+        [Violation::SentToRemovedHost { .. }]
     ));
 }
 
@@ -151,38 +167,39 @@ fn pending_requests_extend_the_selection_window() {
     };
     // A request was pending from before the removal until 1300 ms.
     assert_eq!(
-        found(samples(0), vec![arrival(1399, 1, 1, "a")], vec![]),
+        violations(samples(0), vec![arrival(1399, 1, 1, "a")], vec![]),
         []
     );
     assert!(matches!(
-        found(samples(0), vec![arrival(1400, 1, 1, "a")], vec![])[..],
-        [Violation::ToUnknown { .. }]
+        violations(samples(0), vec![arrival(1400, 1, 1, "a")], vec![])[..],
+        [Violation::SentToRemovedHost { .. }]
     ));
     // The time that a request can be pending is bounded.
     let always = vec![waiting(0, "abc", 1), waiting(1000, "bc", 1)];
     assert_eq!(
-        found(always.clone(), vec![arrival(2101, 1, 1, "a")], vec![]),
+        violations(always.clone(), vec![arrival(2101, 1, 1, "a")], vec![]),
         []
     );
     assert!(matches!(
-        found(always, vec![arrival(2102, 1, 1, "a")], vec![])[..],
-        [Violation::ToUnknown { .. }]
+        violations(always, vec![arrival(2102, 1, 1, "a")], vec![])[..],
+        [Violation::SentToRemovedHost { .. }]
     ));
 }
 
 #[test]
 fn outages_explain_missing_responses() {
     let requests_with = |ending: RequestOutcome| vec![request(1, ending)];
-    let with = |outages: Vec<Outage>, breaks: Vec<UpstreamOutage>, requests: Vec<Request>| {
-        let traffic = Traffic {
-            requests,
-            arrivals: vec![arrival(550, 1, 1, "a")],
-            outages,
-            upstream_outages: breaks,
-            ..Traffic::default()
+    let with =
+        |outages: Vec<Outage>, upstream_outages: Vec<UpstreamOutage>, requests: Vec<Request>| {
+            let traffic = Traffic {
+                requests,
+                arrivals: vec![arrival(550, 1, 1, "a")],
+                outages,
+                upstream_outages,
+                ..Traffic::default()
+            };
+            check(&traffic, &bounds())
         };
-        check(&traffic, &bounds())
-    };
     let outage = |proxy, from_ms, to_ms| {
         vec![Outage {
             proxy,
@@ -222,7 +239,7 @@ fn outages_explain_missing_responses() {
         ),
         []
     );
-    for (outages, breaks, ending) in [
+    for (outages, upstream_outages, ending) in [
         (outage(2, 590, 700), vec![], RequestOutcome::Closed),
         (outage(1, 601, 700), vec![], RequestOutcome::Closed),
         (outage(1, 590, 700), vec![], RequestOutcome::TimedOut),
@@ -232,7 +249,7 @@ fn outages_explain_missing_responses() {
         (vec![], broken("a", Some(1), 601), RequestOutcome::Truncated),
     ] {
         assert!(matches!(
-            with(outages, breaks, requests_with(ending))[..],
+            with(outages, upstream_outages, requests_with(ending))[..],
             [Violation::NotOneResponse { id: 1, .. }]
         ));
     }
@@ -246,7 +263,7 @@ fn an_ejection_ends_with_the_first_sweep_after_its_time() {
         sample
     };
     assert_eq!(
-        found(
+        violations(
             vec![ejected(0, 100), sample(110, "ab", 110)],
             vec![],
             vec![]
@@ -254,7 +271,7 @@ fn an_ejection_ends_with_the_first_sweep_after_its_time() {
         []
     );
     assert!(matches!(
-        found(
+        violations(
             vec![ejected(0, 100), sample(111, "ab", 111)],
             vec![],
             vec![]
@@ -265,7 +282,10 @@ fn an_ejection_ends_with_the_first_sweep_after_its_time() {
         instance: 2,
         ..sample(111, "ab", 111)
     };
-    assert_eq!(found(vec![ejected(0, 100), restarted], vec![], vec![]), []);
+    assert_eq!(
+        violations(vec![ejected(0, 100), restarted], vec![], vec![]),
+        []
+    );
 }
 
 #[test]
@@ -275,11 +295,11 @@ fn ejections_respect_the_maximum_and_end_at_sweeps() {
         sample(1, "ABcd", 1),
         sample(2, "abcd", 2),
     ];
-    assert_eq!(found(fine, vec![], vec![]), []);
+    assert_eq!(violations(fine, vec![], vec![]), []);
     let over = vec![sample(0, "abcd", 1), sample(1, "ABCd", 1)];
     assert!(matches!(
-        found(over, vec![], vec![])[..],
-        [Violation::OverCap {
+        violations(over, vec![], vec![])[..],
+        [Violation::MaxEjectionExceeded {
             ejected: 3,
             hosts: 4,
             ..
@@ -291,18 +311,18 @@ fn ejections_respect_the_maximum_and_end_at_sweeps() {
         ..sample(1, "ABc", 1)
     };
     let shrunk = vec![sample(0, "ABcd", 1), fewer];
-    assert_eq!(found(shrunk, vec![], vec![]), []);
+    assert_eq!(violations(shrunk, vec![], vec![]), []);
     let between = vec![sample(0, "Abcd", 1), sample(1, "abcd", 1)];
     assert!(matches!(
-        found(between, vec![], vec![])[..],
+        violations(between, vec![], vec![])[..],
         [Violation::BetweenSweeps { .. }]
     ));
 }
 
 #[test]
 fn limits_hold() {
-    let with = |taken: BreakerCounts, pools: u32| Sample {
-        counts: taken,
+    let with = |counts: BreakerCounts, pools: u32| Sample {
+        counts,
         pools,
         ..sample(0, "ab", 1)
     };
@@ -310,9 +330,12 @@ fn limits_hold() {
         connections,
         ..BreakerCounts::default()
     };
-    assert_eq!(found(vec![with(connections(4), 2)], vec![], vec![]), []);
+    assert_eq!(
+        violations(vec![with(connections(4), 2)], vec![], vec![]),
+        []
+    );
     assert!(matches!(
-        found(vec![with(connections(5), 2)], vec![], vec![])[..],
+        violations(vec![with(connections(5), 2)], vec![], vec![])[..],
         [Violation::OverLimit {
             what: "connections",
             ..
@@ -323,7 +346,7 @@ fn limits_hold() {
         ..BreakerCounts::default()
     };
     assert!(matches!(
-        found(vec![with(retries, 0)], vec![], vec![])[..],
+        violations(vec![with(retries, 0)], vec![], vec![])[..],
         [Violation::OverLimit {
             what: "retries",
             ..
@@ -341,27 +364,27 @@ fn retries_avoid_previous_hosts_and_are_limited() {
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        found(samples(), to(&[(1, "a"), (2, "b"), (3, "c")]), vec![]),
+        violations(samples(), to(&[(1, "a"), (2, "b"), (3, "c")]), vec![]),
         []
     );
     assert!(matches!(
-        found(samples(), to(&[(1, "a"), (2, "a")]), vec![])[..],
+        violations(samples(), to(&[(1, "a"), (2, "a")]), vec![])[..],
         [Violation::SameHost { attempt: 2, .. }]
     ));
     // The second attempt never arrived and may have gone to b, which still leaves c for the third.
     assert!(matches!(
-        found(samples(), to(&[(1, "a"), (3, "a")]), vec![])[..],
+        violations(samples(), to(&[(1, "a"), (3, "a")]), vec![])[..],
         [Violation::SameHost { .. }]
     ));
     let ejected = vec![sample(0, "abC", 1)];
-    assert_eq!(found(ejected, to(&[(1, "a"), (3, "a")]), vec![]), []);
+    assert_eq!(violations(ejected, to(&[(1, "a"), (3, "a")]), vec![]), []);
     assert!(matches!(
-        found(
+        violations(
             samples(),
             to(&[(1, "a"), (2, "b"), (3, "c"), (4, "a")]),
             vec![]
         )[..],
-        [Violation::Amplified { attempts: 4, .. }]
+        [Violation::TooManyAttempts { attempts: 4, .. }]
     ));
 }
 
@@ -373,11 +396,11 @@ fn panic_mode_finds_a_host() {
     };
     let samples = vec![sample(0, "AbC", 1)];
     assert!(matches!(
-        found(samples, vec![], vec![request(1, none())])[..],
+        violations(samples, vec![], vec![request(1, none())])[..],
         [Violation::NoHost { hosts: 3, .. }]
     ));
     assert_eq!(
-        found(vec![sample(0, "", 1)], vec![], vec![request(1, none())]),
+        violations(vec![sample(0, "", 1)], vec![], vec![request(1, none())]),
         []
     );
 }
@@ -389,8 +412,8 @@ fn a_dangling_cluster_reference_is_found() {
         ..sample(0, "a", 1)
     };
     assert!(matches!(
-        found(vec![half], vec![], vec![])[..],
-        [Violation::HalfApplied { .. }]
+        violations(vec![half], vec![], vec![])[..],
+        [Violation::DanglingCluster { .. }]
     ));
 }
 
@@ -426,14 +449,14 @@ fn all_requests_succeed_without_faults() {
         status,
         body: String::new(),
     };
-    assert_eq!(check_undisturbed(&[response(200), response(200)]), Ok(()));
+    assert_eq!(check_all_succeeded(&[response(200), response(200)]), Ok(()));
     for first in [response(503), RequestOutcome::Closed] {
         let endings = [response(200), first.clone(), RequestOutcome::TimedOut];
-        let expected = Violation::Disturbed {
+        let expected = Violation::RequestsFailed {
             failed: 2,
             requests: 3,
             first,
         };
-        assert_eq!(check_undisturbed(&endings), Err(expected));
+        assert_eq!(check_all_succeeded(&endings), Err(expected));
     }
 }

@@ -295,7 +295,7 @@ mod tests {
         }
     }
 
-    fn truth() -> Vec<Write> {
+    fn actual_writes() -> Vec<Write> {
         vec![
             write(1, "a/x", 1),
             write(2, "b/x", 2),
@@ -343,12 +343,14 @@ mod tests {
             ),
             (5, vec![Observation::Progress(5)]),
         ]);
-        assert_eq!(check(&observed, &truth(), 0), Ok(()));
+        assert_eq!(check(&observed, &actual_writes(), 0), Ok(()));
     }
 
     #[test]
     fn every_anomaly_is_detected() {
-        let one = |observations| check(&watcher(vec![(0, observations)]), &truth(), 0).unwrap_err();
+        let one = |observations| {
+            check(&watcher(vec![(0, observations)]), &actual_writes(), 0).unwrap_err()
+        };
         assert!(matches!(
             one(vec![event(3, "a/x", 3)]),
             Violation::Gap { write, .. } if write.revision == 1
@@ -396,7 +398,7 @@ mod tests {
     fn a_resumption_may_go_back_but_not_ahead() {
         let ahead = watcher(vec![(0, vec![event(1, "a/x", 1)]), (3, vec![])]);
         assert!(matches!(
-            check(&ahead, &truth(), 0).unwrap_err(),
+            check(&ahead, &actual_writes(), 0).unwrap_err(),
             Violation::ResumedAhead {
                 after: 3,
                 delivered: 1,
@@ -407,12 +409,12 @@ mod tests {
             (0, vec![event(1, "a/x", 1), event(3, "a/x", 3)]),
             (1, vec![event(3, "a/x", 3)]),
         ]);
-        assert_eq!(check(&back, &truth(), 0), Ok(()));
+        assert_eq!(check(&back, &actual_writes(), 0), Ok(()));
         // Only half of revision 4 was delivered, so the watch must resume after revision 3.
         let half = vec![event(1, "a/x", 1), event(3, "a/x", 3), event(4, "a/y", 4)];
         let torn = watcher(vec![(0, half), (4, vec![])]);
         assert!(matches!(
-            check(&torn, &truth(), 0).unwrap_err(),
+            check(&torn, &actual_writes(), 0).unwrap_err(),
             Violation::ResumedAhead {
                 after: 4,
                 delivered: 3,
@@ -439,9 +441,9 @@ mod tests {
             revision: 5,
             state: state(&[("a/x", 5), ("a/y", 4), ("a/z", 4)]),
         });
-        assert_eq!(check(&observed, &truth(), 3), Ok(()));
+        assert_eq!(check(&observed, &actual_writes(), 3), Ok(()));
         assert!(matches!(
-            check(&observed, &truth(), 1).unwrap_err(),
+            check(&observed, &actual_writes(), 1).unwrap_err(),
             Violation::ExpiredEarly {
                 after: 1,
                 compacted: 1,
@@ -452,13 +454,13 @@ mod tests {
         let mut stale = observed.clone();
         stale.view.as_mut().unwrap().state = state(&[("a/x", 3), ("a/y", 4), ("a/z", 4)]);
         assert!(matches!(
-            check(&stale, &truth(), 3).unwrap_err(),
+            check(&stale, &actual_writes(), 3).unwrap_err(),
             Violation::View { key, found: Some(3), expected: Some(5), .. } if key == "a/x"
         ));
         let mut torn = observed.clone();
         torn.sessions[2].listed = Some(state(&[("a/x", 3), ("a/y", 4)]));
         assert!(matches!(
-            check(&torn, &truth(), 3).unwrap_err(),
+            check(&torn, &actual_writes(), 3).unwrap_err(),
             Violation::View { key, revision: 4, found: None, .. } if key == "a/z"
         ));
         let mut back = observed;
@@ -466,14 +468,14 @@ mod tests {
         back.sessions[2].after = 3;
         back.sessions[2].listed = Some(state(&[("a/x", 3)]));
         assert!(matches!(
-            check(&back, &truth(), 3).unwrap_err(),
+            check(&back, &actual_writes(), 3).unwrap_err(),
             Violation::Gap { .. }
         ));
         back.sessions[0].observations = vec![event(1, "a/x", 1), event(3, "a/x", 3)];
         back.sessions[2].after = 1;
         back.sessions[2].listed = Some(state(&[("a/x", 1)]));
         assert!(matches!(
-            check(&back, &truth(), 3).unwrap_err(),
+            check(&back, &actual_writes(), 3).unwrap_err(),
             Violation::ListedBack {
                 revision: 1,
                 delivered: 3,
@@ -489,7 +491,7 @@ mod tests {
             vec![Observation::Progress(3), event(1, "a/x", 1)],
         )]);
         assert!(matches!(
-            check(&observed, &truth(), 0).unwrap_err(),
+            check(&observed, &actual_writes(), 0).unwrap_err(),
             Violation::OutOfOrder { .. }
         ));
     }

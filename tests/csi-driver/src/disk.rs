@@ -17,10 +17,10 @@ const NAME: &str = "disk";
 const INITIAL_BYTES: u64 = 16 << 20;
 
 // ioctl requests from `linux/loop.h`.
-nix::ioctl_none_bad!(next_free, 0x4C82);
-nix::ioctl_write_int_bad!(set_file, 0x4C00);
-nix::ioctl_none_bad!(clear_file, 0x4C01);
-nix::ioctl_none_bad!(follow_size, 0x4C07);
+nix::ioctl_none_bad!(loop_ctl_get_free, 0x4C82);
+nix::ioctl_write_int_bad!(loop_set_fd, 0x4C00);
+nix::ioctl_none_bad!(loop_clr_fd, 0x4C01);
+nix::ioctl_none_bad!(loop_set_capacity, 0x4C07);
 
 fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).open(path)
@@ -31,11 +31,11 @@ fn attach(file: &Path) -> io::Result<PathBuf> {
     let (file, control) = (open(file)?, open(Path::new("/dev/loop-control"))?);
     loop {
         // SAFETY: the control device is open.
-        let number = unsafe { next_free(control.as_raw_fd()) }?;
+        let number = unsafe { loop_ctl_get_free(control.as_raw_fd()) }?;
         let path = PathBuf::from(format!("/dev/loop{number}"));
         let device = open(&path)?;
         // SAFETY: both files are open.
-        match unsafe { set_file(device.as_raw_fd(), file.as_raw_fd()) } {
+        match unsafe { loop_set_fd(device.as_raw_fd(), file.as_raw_fd()) } {
             // Another process claimed the device first, so retry.
             Err(Errno::EBUSY) => {}
             Err(error) => return Err(error.into()),
@@ -76,7 +76,7 @@ pub fn unstage(target: &Path) -> io::Result<()> {
     if is_mounted(&staged)? {
         let device = open(&staged)?;
         // SAFETY: the device is open. The kernel detaches the backing file when the device is closed.
-        unsafe { clear_file(device.as_raw_fd()) }?;
+        unsafe { loop_clr_fd(device.as_raw_fd()) }?;
         drop(device);
         unbind(&staged)?;
     }
@@ -94,6 +94,6 @@ pub fn expand(volume: &Path, published: &Path, bytes: u64) -> io::Result<()> {
     }
     open(&file)?.set_len(bytes)?;
     // SAFETY: the device stays open for the duration of the call.
-    unsafe { follow_size(open(published)?.as_raw_fd()) }?;
+    unsafe { loop_set_capacity(open(published)?.as_raw_fd()) }?;
     Ok(())
 }

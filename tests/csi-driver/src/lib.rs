@@ -66,7 +66,7 @@ struct Listener {
 }
 
 impl Listener {
-    fn at(path: PathBuf) -> Result<Listener> {
+    fn bind(path: PathBuf) -> Result<Listener> {
         std::fs::create_dir_all(
             path.parent()
                 .context("socket path has no parent directory")?,
@@ -91,9 +91,9 @@ impl Listener {
         while let Ok((stream, _)) = self.listener.accept().await {
             let service = service.clone();
             tokio::spawn(async move {
-                let answer = service_fn(move |request| service.clone().call(request));
+                let handler = service_fn(move |request| service.clone().call(request));
                 let _ = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
-                    .serve_connection(TokioIo::new(stream), answer)
+                    .serve_connection(TokioIo::new(stream), handler)
                     .await;
             });
         }
@@ -116,20 +116,20 @@ impl Driver {
     }
 
     /// Returns the driver's plugin directory.
-    pub fn home(&self) -> PathBuf {
+    pub fn plugin_dir(&self) -> PathBuf {
         self.kubelet.join("plugins").join(&self.name)
     }
 
     /// Registers with the node and serves CSI requests until the future is dropped.
     pub async fn serve(self) -> Result<()> {
         for folder in ["volumes", "sizes", "orders"] {
-            std::fs::create_dir_all(self.home().join(folder))?;
+            std::fs::create_dir_all(self.plugin_dir().join(folder))?;
         }
-        let own = Listener::at(self.home().join("csi.sock"))?;
+        let csi_listener = Listener::bind(self.plugin_dir().join("csi.sock"))?;
         let registry = self.kubelet.join("plugins_registry");
-        let registration = Listener::at(registry.join(format!("{}-reg.sock", self.name)))?;
+        let registration = Listener::bind(registry.join(format!("{}-reg.sock", self.name)))?;
         tokio::join!(
-            own.serve(NodeServer::new(self.clone())),
+            csi_listener.serve(NodeServer::new(self.clone())),
             registration.serve(RegistrationServer::new(self))
         );
         Ok(())
@@ -137,23 +137,23 @@ impl Driver {
 
     fn local_path(&self, path: &str) -> PathBuf {
         match Path::new(path).strip_prefix(KUBELET) {
-            Ok(below) => self.kubelet.join(below),
+            Ok(relative) => self.kubelet.join(relative),
             Err(_) => PathBuf::from(path),
         }
     }
 
     /// Logs a call and applies any fault that is injected for it.
-    async fn record_call(&self, call: &str, words: &str) -> Result<(), Status> {
+    async fn record_call(&self, call: &str, details: &str) -> Result<(), Status> {
         let write = || {
-            let path = self.home().join("calls");
+            let path = self.plugin_dir().join("calls");
             let mut calls = File::options().create(true).append(true).open(path)?;
             // Use a single write, so that lines of concurrent calls do not interleave.
-            calls.write_all(format!("{call} {words}\n").as_bytes())
+            calls.write_all(format!("{call} {details}\n").as_bytes())
         };
-        write().map_err(failed)?;
-        let order = self.home().join("orders").join(call);
-        while let Ok(words) = std::fs::read_to_string(&order) {
-            match words.trim() {
+        write().map_err(internal_error)?;
+        let fault_file = self.plugin_dir().join("orders").join(call);
+        while let Ok(details) = std::fs::read_to_string(&fault_file) {
+            match details.trim() {
                 "wait" => tokio::time::sleep(POLL_INTERVAL).await,
                 message => return Err(Status::internal(message)),
             }
@@ -162,7 +162,7 @@ impl Driver {
     }
 }
 
-fn failed(error: io::Error) -> Status {
+fn internal_error(error: io::Error) -> Status {
     Status::internal(error.to_string())
 }
 
@@ -213,15 +213,15 @@ impl Node for Driver {
         request: Request<NodeStageVolumeRequest>,
     ) -> Result<Response<NodeStageVolumeResponse>, Status> {
         let request = request.into_inner();
-        let words = describe_volume(&request.volume_id, &request.publish_context);
-        self.record_call("NodeStageVolume", &words).await?;
-        let volume = self.home().join("volumes").join(&request.volume_id);
+        let details = describe_volume(&request.volume_id, &request.publish_context);
+        self.record_call("NodeStageVolume", &details).await?;
+        let volume = self.plugin_dir().join("volumes").join(&request.volume_id);
         let target = self.local_path(&request.staging_target_path);
         let staged = match is_block(request.volume_capability.as_ref()) {
             true => disk::stage(&volume, &target),
             false => bind(&volume, &target, false),
         };
-        staged.map_err(failed)?;
+        staged.map_err(internal_error)?;
         Ok(Response::new(NodeStageVolumeResponse {}))
     }
 
@@ -235,7 +235,7 @@ impl Node for Driver {
         let target = self.local_path(&request.staging_target_path);
         disk::unstage(&target)
             .and_then(|()| unbind(&target))
-            .map_err(failed)?;
+            .map_err(internal_error)?;
         Ok(Response::new(NodeUnstageVolumeResponse {}))
     }
 
@@ -244,11 +244,11 @@ impl Node for Driver {
         request: Request<NodePublishVolumeRequest>,
     ) -> Result<Response<NodePublishVolumeResponse>, Status> {
         let request = request.into_inner();
-        let words = describe_volume(&request.volume_id, &request.volume_context);
-        self.record_call("NodePublishVolume", &words).await?;
+        let details = describe_volume(&request.volume_id, &request.volume_context);
+        self.record_call("NodePublishVolume", &details).await?;
         // Inline ephemeral volumes are not staged.
         let source = match request.staging_target_path.as_str() {
-            "" => self.home().join("volumes").join(&request.volume_id),
+            "" => self.plugin_dir().join("volumes").join(&request.volume_id),
             staged => self.local_path(staged),
         };
         let target = self.local_path(&request.target_path);
@@ -256,7 +256,7 @@ impl Node for Driver {
             true => disk::publish(&source, &target),
             false => bind(&source, &target, request.readonly),
         };
-        published.map_err(failed)?;
+        published.map_err(internal_error)?;
         Ok(Response::new(NodePublishVolumeResponse {}))
     }
 
@@ -268,17 +268,17 @@ impl Node for Driver {
         let handle = &request.volume_id;
         self.record_call("NodeUnpublishVolume", handle).await?;
         let target = self.local_path(&request.target_path);
-        unbind(&target).map_err(failed)?;
+        unbind(&target).map_err(internal_error)?;
         let removed = match std::fs::symlink_metadata(&target) {
             Ok(found) if found.is_dir() => std::fs::remove_dir(&target),
             Ok(_) => std::fs::remove_file(&target),
             Err(_) => Ok(()),
         };
-        removed.map_err(failed)?;
-        let volume = self.home().join("volumes").join(handle);
+        removed.map_err(internal_error)?;
+        let volume = self.plugin_dir().join("volumes").join(handle);
         // An ephemeral volume is deleted with its pod.
         if handle.starts_with("csi-") && volume.exists() {
-            std::fs::remove_dir_all(&volume).map_err(failed)?;
+            std::fs::remove_dir_all(&volume).map_err(internal_error)?;
         }
         Ok(Response::new(NodeUnpublishVolumeResponse {}))
     }
@@ -290,15 +290,15 @@ impl Node for Driver {
         let request = request.into_inner();
         self.record_call("NodeExpandVolume", &request.volume_id)
             .await?;
-        let place = self.local_path(&request.volume_path);
-        if !is_mounted(&place).map_err(failed)? {
+        let location = self.local_path(&request.volume_path);
+        if !is_mounted(&location).map_err(internal_error)? {
             return Err(Status::not_found(request.volume_path));
         }
         let capacity_bytes = request.capacity_range.unwrap_or_default().required_bytes;
-        let volume = self.home().join("volumes").join(&request.volume_id);
-        disk::expand(&volume, &place, capacity_bytes.unsigned_abs()).map_err(failed)?;
-        let size = self.home().join("sizes").join(&request.volume_id);
-        std::fs::write(size, capacity_bytes.to_string()).map_err(failed)?;
+        let volume = self.plugin_dir().join("volumes").join(&request.volume_id);
+        disk::expand(&volume, &location, capacity_bytes.unsigned_abs()).map_err(internal_error)?;
+        let size = self.plugin_dir().join("sizes").join(&request.volume_id);
+        std::fs::write(size, capacity_bytes.to_string()).map_err(internal_error)?;
         Ok(Response::new(NodeExpandVolumeResponse { capacity_bytes }))
     }
 
@@ -321,12 +321,12 @@ impl Node for Driver {
         &self,
         _: Request<NodeGetInfoRequest>,
     ) -> Result<Response<NodeGetInfoResponse>, Status> {
-        let place = (format!("topology.{}/node", self.name), self.node.clone());
+        let location = (format!("topology.{}/node", self.name), self.node.clone());
         Ok(Response::new(NodeGetInfoResponse {
             node_id: format!("machine-of-{}", self.node),
             max_volumes_per_node: 0,
             accessible_topology: Some(Topology {
-                segments: BTreeMap::from([place]),
+                segments: BTreeMap::from([location]),
             }),
         }))
     }
@@ -352,7 +352,7 @@ impl Registration for Driver {
             true => "yes",
             false => &status.error,
         };
-        std::fs::write(self.home().join("registered"), result).map_err(failed)?;
+        std::fs::write(self.plugin_dir().join("registered"), result).map_err(internal_error)?;
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }

@@ -28,13 +28,13 @@ pub fn trireme() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_BINARY") {
         return Ok(PathBuf::from(path));
     }
-    let own = std::env::current_exe()?;
-    let mut directories = own.ancestors().skip(1).take(2);
+    let current_exe = std::env::current_exe()?;
+    let mut directories = current_exe.ancestors().skip(1).take(2);
     let found = directories
         .find_map(|directory| Some(directory.join("trireme")).filter(|path| path.is_file()));
     found.with_context(|| {
-        let own = own.display();
-        format!("no trireme binary found next to {own}; build it with scripts/build.sh")
+        let current_exe = current_exe.display();
+        format!("no trireme binary found next to {current_exe}; build it with scripts/build.sh")
     })
 }
 

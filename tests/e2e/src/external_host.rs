@@ -120,11 +120,11 @@ fn serve_http(listener: &TcpListener, requests: &Arc<AtomicUsize>) {
                         .unwrap_or_default()
                         .trim();
                     let body = format!("outside as {host}\n");
-                    let answer = format!(
+                    let response = format!(
                         "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
                         body.len()
                     );
-                    if stream.write_all(answer.as_bytes()).is_err() {
+                    if stream.write_all(response.as_bytes()).is_err() {
                         return;
                     }
                     head.clear();
@@ -141,38 +141,38 @@ fn serve_http(listener: &TcpListener, requests: &Arc<AtomicUsize>) {
 fn serve_dns(socket: &UdpSocket, zone: &str, address: Ipv4Addr) {
     let mut buffer = [0; 1500];
     while let Ok((length, client)) = socket.recv_from(&mut buffer) {
-        if let Some(answer) = dns_response(&buffer[..length], zone, address) {
+        if let Some(response) = dns_response(&buffer[..length], zone, address) {
             // The client retries if the response is lost.
-            let _ = socket.send_to(&answer, client);
+            let _ = socket.send_to(&response, client);
         }
     }
 }
 
 fn dns_response(query: &[u8], zone: &str, address: Ipv4Addr) -> Option<Vec<u8>> {
     let mut labels = Vec::new();
-    let mut at = 12;
+    let mut offset = 12;
     loop {
-        let length = usize::from(*query.get(at)?);
+        let length = usize::from(*query.get(offset)?);
         if length == 0 {
             break;
         }
-        let label = query.get(at + 1..at + 1 + length)?;
+        let label = query.get(offset + 1..offset + 1 + length)?;
         labels.push(String::from_utf8_lossy(label).to_ascii_lowercase());
-        at += 1 + length;
+        offset += 1 + length;
     }
     let name = labels.join(".");
-    let end = at + 5;
-    let is_address = query.get(at + 1..at + 3)? == [0, 1];
-    let ours = name == zone || name.ends_with(&format!(".{zone}"));
-    let mut answer = query.get(..2)?.to_vec();
-    answer.extend_from_slice(&[0x85, if ours { 0x80 } else { 0x83 }, 0, 1]);
-    answer.extend_from_slice(&[0, u8::from(ours && is_address), 0, 0, 0, 0]);
-    answer.extend_from_slice(query.get(12..end)?);
-    if ours && is_address {
-        answer.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
-        answer.extend_from_slice(&address.octets());
+    let end = offset + 5;
+    let is_address = query.get(offset + 1..offset + 3)? == [0, 1];
+    let in_zone = name == zone || name.ends_with(&format!(".{zone}"));
+    let mut response = query.get(..2)?.to_vec();
+    response.extend_from_slice(&[0x85, if in_zone { 0x80 } else { 0x83 }, 0, 1]);
+    response.extend_from_slice(&[0, u8::from(in_zone && is_address), 0, 0, 0, 0]);
+    response.extend_from_slice(query.get(12..end)?);
+    if in_zone && is_address {
+        response.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
+        response.extend_from_slice(&address.octets());
     }
-    Some(answer)
+    Some(response)
 }
 
 fn cidr(address: Ipv4Addr) -> Result<Cidr> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-/// Longer than any response time that a test expects.
+/// Response timeout. It is longer than any response time that a test expects.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -67,11 +67,12 @@ fn parse(bytes: &[u8]) -> Result<Response> {
         .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
         .collect();
     let rest = &bytes[end + 4..];
-    let of = |name: &str| headers.iter().find(|(key, _)| key == name).map(|(_, v)| v);
-    let body = if of("transfer-encoding").is_some_and(|value| value.contains("chunked")) {
+    let header_value = |name: &str| headers.iter().find(|(key, _)| key == name).map(|(_, v)| v);
+    let body = if header_value("transfer-encoding").is_some_and(|value| value.contains("chunked")) {
         chunks(rest)?
     } else {
-        let length = of("content-length").map_or(Ok(rest.len()), |value| value.parse())?;
+        let length =
+            header_value("content-length").map_or(Ok(rest.len()), |value| value.parse())?;
         ensure!(
             rest.len() >= length,
             "body is truncated: received {} of {length} bytes",

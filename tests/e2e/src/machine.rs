@@ -20,7 +20,8 @@ const GATEWAY: &str = "192.0.2.1";
 const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Host paths that are hidden from the machines.
 const HIDDEN: [&str; 3] = ["work", "root/.cargo", "root/.cache"];
-/// Removed in each machine, because the host's enabled services would start there too.
+/// Directory of enabled systemd services. It is removed in each machine, because the host's enabled services would
+/// otherwise start there too.
 const WANTS: &str = "etc/systemd/system/multi-user.target.wants";
 /// Unit that remounts the cgroup hierarchies, which are otherwise read-only inside the machine.
 const CGROUP_REMOUNT_UNIT: &str = "[Unit]
@@ -78,9 +79,9 @@ pub fn package(directory: &Path) -> Result<PathBuf> {
     );
     let entries = std::fs::read_dir(directory)?;
     let mut paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    let is_one = |path: &PathBuf| path.extension().is_some_and(|it| it == "deb");
+    let is_deb = |path: &PathBuf| path.extension().is_some_and(|it| it == "deb");
     paths
-        .find(is_one)
+        .find(is_deb)
         .context("scripts/package.sh produced no .deb file")
 }
 
@@ -155,10 +156,10 @@ impl Rack {
         let inside = ["type", "veth", "peer", "name", "eth0", "netns", name];
         run("ip", &[&["link", "add", &port][..], &inside].concat())?;
         run("ip", &["link", "set", &port, "master", "rack", "up"])?;
-        let own = format!("{address}/24");
+        let cidr = format!("{address}/24");
         for args in [
             &["link", "set", "lo", "up"][..],
-            &["addr", "add", &own, "dev", "eth0"],
+            &["addr", "add", &cidr, "dev", "eth0"],
             &["link", "set", "eth0", "up"],
             &["route", "add", "default", "via", GATEWAY],
         ] {
@@ -204,13 +205,14 @@ impl Rack {
             .stderr(log)
             .spawn()
             .context("failed to start systemd-nspawn (package systemd-container)")?;
-        let of = nspawn.id();
+        let nspawn_pid = nspawn.id();
         machine.running = Some(Running { nspawn, init: None });
         let (init, _) = eventually(&format!("{name} has booted"), BOOT_TIMEOUT, || {
-            let children = fs::read_to_string(format!("/proc/{of}/task/{of}/children"))?;
+            let children =
+                fs::read_to_string(format!("/proc/{nspawn_pid}/task/{nspawn_pid}/children"))?;
             let console = || fs::read_to_string(&console).unwrap_or_default();
             let init = children.split_whitespace().next().with_context(console)?;
-            let output = inside(init, "systemctl is-system-running").output()?;
+            let output = command_in_machine(init, "systemctl is-system-running").output()?;
             let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
             ensure!(
                 matches!(&*state, "running" | "degraded"),
@@ -230,11 +232,11 @@ impl Rack {
         let running = machine.running.take();
         running
             .with_context(|| format!("{name} is powered off"))?
-            .end(Signal::SIGKILL)
+            .stop(Signal::SIGKILL)
     }
 
     /// Erases the data of a powered-off machine and purges the installed package.
-    pub fn new_disk(&mut self, name: &str) -> Result<()> {
+    pub fn replace_disk(&mut self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
         ensure!(machine.running.is_none(), "{name} is still powered on");
         fs::remove_dir_all(machine.home.join("stored"))?;
@@ -253,7 +255,7 @@ impl Rack {
         let running = machine.running.take();
         running
             .with_context(|| format!("{name} is powered off"))?
-            .end(Signal::SIGTERM)?;
+            .stop(Signal::SIGTERM)?;
         self.power_on(name)
     }
 
@@ -262,7 +264,7 @@ impl Rack {
         let machine = self.machine(name)?;
         let init = machine.running.as_ref().and_then(|running| running.init);
         let init = init.with_context(|| format!("{name} is powered off"))?;
-        let output = inside(&init.to_string(), script).output()?;
+        let output = command_in_machine(&init.to_string(), script).output()?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         ensure!(
             output.status.success(),
@@ -287,7 +289,7 @@ impl Rack {
     }
 }
 
-fn inside(init: &str, script: &str) -> Command {
+fn command_in_machine(init: &str, script: &str) -> Command {
     let mut command = Command::new("nsenter");
     command
         .args(["--all", "--target", init, "--wd=/"])
@@ -308,7 +310,7 @@ fn inside(init: &str, script: &str) -> Command {
 }
 
 impl Running {
-    fn end(mut self, signal: Signal) -> Result<()> {
+    fn stop(mut self, signal: Signal) -> Result<()> {
         let nspawn = Pid::from_raw(i32::try_from(self.nspawn.id())?);
         match (signal, self.init) {
             // Killing init kills every process in its PID namespace.
@@ -323,7 +325,7 @@ impl Running {
 impl Drop for Machine {
     fn drop(&mut self) {
         if let Some(running) = self.running.take()
-            && let Err(error) = running.end(Signal::SIGKILL)
+            && let Err(error) = running.stop(Signal::SIGKILL)
         {
             eprintln!("{}: {error}", self.name);
         }

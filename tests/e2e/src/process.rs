@@ -74,7 +74,9 @@ impl Cluster {
     /// nodes.
     pub fn stop_all(&self) -> Result<()> {
         let state = self.state()?;
-        let machines = state["machines"].as_array().context("machines")?;
+        let machines = state["machines"]
+            .as_array()
+            .context("up.json lists no machines")?;
         let processes = machines.iter().map(|machine| &machine["process"]);
         let pids: Vec<i32> = processes
             .chain([&state["balancer"]])
@@ -100,7 +102,9 @@ impl Cluster {
     /// Records the new process in `up.json`, where `trireme up`, `down` and `status` look it up.
     fn record_process(&self, machine: &str, pid: i32) -> Result<()> {
         let mut state = self.state()?;
-        let machines = state["machines"].as_array_mut().context("machines")?;
+        let machines = state["machines"]
+            .as_array_mut()
+            .context("up.json lists no machines")?;
         let entry = machines.iter_mut().find(|entry| entry["name"] == machine);
         let start_ticks: u64 = stat(pid)
             .and_then(|fields| fields.get(START_TICKS)?.parse().ok())
@@ -148,9 +152,9 @@ fn process_args(pid: i32, data: &Path) -> Result<Vec<String>> {
         .skip(1)
         .map(str::to_owned)
         .collect();
-    let of_ours = |arg: &String| Path::new(arg).starts_with(data);
+    let is_in_data_dir = |arg: &String| Path::new(arg).starts_with(data);
     ensure!(
-        args.iter().any(of_ours),
+        args.iter().any(is_in_data_dir),
         "process {pid} does not belong to this cluster: {args:?}"
     );
     Ok(args)

@@ -82,7 +82,7 @@ impl Registry {
                     &(address, PORT).into(),
                     Duration::from_millis(500),
                 )
-                .context("connecting")
+                .context("failed to connect to the registry")
             },
         )?;
         Ok(registry)

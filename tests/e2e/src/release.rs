@@ -28,16 +28,16 @@ pub struct StoredObject {
 }
 
 /// Returns the path of a release file. If it is missing, reports which check is skipped and returns `None`.
-pub fn find(commit: &str, name: &str, shows: &str) -> Option<PathBuf> {
+pub fn find(commit: &str, name: &str, check_name: &str) -> Option<PathBuf> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let kept = tests.join("../data/releases");
+    let checked_in = tests.join("../data/releases");
     let shared = std::env::var_os("TRIREME_RELEASES")
         .map_or_else(|| tests.join("../../../shared/releases"), PathBuf::from);
-    let candidates = [kept, shared].map(|folder| folder.join(commit).join(name));
+    let candidates = [checked_in, shared].map(|folder| folder.join(commit).join(name));
     let found = candidates.iter().find(|path| path.exists()).cloned();
     if found.is_none() {
         trireme_skip::skip(format!(
-            "{shows}: {} is missing; set TRIREME_RELEASES to a directory that contains {commit}/",
+            "{check_name}: {} is missing; set TRIREME_RELEASES to a directory that contains {commit}/",
             candidates[1].display()
         ));
     }
@@ -45,7 +45,7 @@ pub fn find(commit: &str, name: &str, shows: &str) -> Option<PathBuf> {
 }
 
 /// Unpacks a release's binaries below `scratch` and returns the path of `trireme`, or `None` if they are unavailable.
-pub fn program(commit: &str, scratch: &Path, shows: &str) -> Result<Option<PathBuf>> {
+pub fn program(commit: &str, scratch: &Path, check_name: &str) -> Result<Option<PathBuf>> {
     let binaries: &[&str] = match commit {
         FIRST => &["trireme"],
         _ => &["trireme", "trireme-shim", "trireme-proxy"],
@@ -53,7 +53,7 @@ pub fn program(commit: &str, scratch: &Path, shows: &str) -> Result<Option<PathB
     let directory = scratch.join(format!("release-{commit}"));
     std::fs::create_dir_all(&directory)?;
     for name in binaries {
-        let Some(packed) = find(commit, &format!("{name}.zst"), shows) else {
+        let Some(packed) = find(commit, &format!("{name}.zst"), check_name) else {
             return Ok(None);
         };
         let binary = directory.join(name);
@@ -68,9 +68,9 @@ pub fn program(commit: &str, scratch: &Path, shows: &str) -> Result<Option<PathB
 
 /// Unpacks the recorded store of three servers into `data`, for use with `trireme up --data`. Returns the objects in
 /// it.
-pub fn store(commit: &str, data: &Path, shows: &str) -> Result<Option<Vec<StoredObject>>> {
-    let packed = find(commit, "store.tar.zst", shows);
-    let (Some(packed), Some(objects)) = (packed, objects(commit, shows)?) else {
+pub fn store(commit: &str, data: &Path, check_name: &str) -> Result<Option<Vec<StoredObject>>> {
+    let packed = find(commit, "store.tar.zst", check_name);
+    let (Some(packed), Some(objects)) = (packed, objects(commit, check_name)?) else {
         return Ok(None);
     };
     let staging = data.with_extension("unpacked");
@@ -96,8 +96,8 @@ pub fn store(commit: &str, data: &Path, shows: &str) -> Result<Option<Vec<Stored
 }
 
 /// Returns the objects in a release's recorded store and backup.
-pub fn objects(commit: &str, shows: &str) -> Result<Option<Vec<StoredObject>>> {
-    let Some(objects) = find(commit, "store.objects", shows) else {
+pub fn objects(commit: &str, check_name: &str) -> Result<Option<Vec<StoredObject>>> {
+    let Some(objects) = find(commit, "store.objects", check_name) else {
         return Ok(None);
     };
     let lines = std::fs::read_to_string(&objects)?;

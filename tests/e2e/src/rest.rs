@@ -120,7 +120,7 @@ impl Rest {
             command.args(["--header", "Expect:", "--data-binary", "@-"]);
         }
         let mut child = command.spawn().context("failed to run curl")?;
-        let mut input = child.stdin.take().context("piped")?;
+        let mut input = child.stdin.take().context("curl has no stdin pipe")?;
         // A server that rejects the request stops reading the body. Its response has the reason.
         let _ = input.write_all(body);
         drop(input);

@@ -59,10 +59,10 @@ impl Servers {
     /// Returns the server names, with the leader first.
     pub fn leader_first(&self) -> Result<Vec<String>> {
         let (leader, _) = eventually("a leader is elected", TIMEOUT, || {
-            let all = self.status()?;
-            let leader = all.iter().find(|one| one.role == "leader");
+            let statuses = self.status()?;
+            let leader = statuses.iter().find(|one| one.role == "leader");
             let server = leader.and_then(|one| one.server.clone());
-            Ok(server.with_context(|| format!("{all:?}"))?.name)
+            Ok(server.with_context(|| format!("{statuses:?}"))?.name)
         })?;
         let others = self.names.iter().filter(|name| **name != leader);
         Ok([leader.clone()]
@@ -74,15 +74,22 @@ impl Servers {
     /// Waits until process `pid` is a healthy member that has caught up with the others.
     pub fn wait_until_serving(&self, pid: i32) -> Result<()> {
         eventually("the server is a healthy member again", TIMEOUT, || {
-            let all = self.status()?;
-            let own = all.iter().find(|one| i64::from(one.pid) == i64::from(pid));
-            let own = own.with_context(|| format!("the server does not respond: {all:?}"))?;
-            let newest = all.iter().map(|one| one.applied_index).max().unwrap_or(0);
-            let caught_up = own.applied_index + LAG_ENTRIES >= newest;
-            ensure!(own.healthy && caught_up, "{all:?}");
+            let statuses = self.status()?;
+            let server = statuses
+                .iter()
+                .find(|one| i64::from(one.pid) == i64::from(pid));
+            let server =
+                server.with_context(|| format!("the server does not respond: {statuses:?}"))?;
+            let newest = statuses
+                .iter()
+                .map(|one| one.applied_index)
+                .max()
+                .unwrap_or(0);
+            let caught_up = server.applied_index + LAG_ENTRIES >= newest;
+            ensure!(server.healthy && caught_up, "{statuses:?}");
             ensure!(
-                all.iter().any(|one| one.role == "leader"),
-                "no leader: {all:?}"
+                statuses.iter().any(|one| one.role == "leader"),
+                "no leader: {statuses:?}"
             );
             Ok(())
         })?;
@@ -91,8 +98,8 @@ impl Servers {
 
     /// Removes a server from the Raft group, like `trireme member remove`.
     pub fn remove(&self, name: &str) -> Result<()> {
-        let all = self.status()?;
-        let mut servers = all.into_iter().filter_map(|one| one.server);
+        let statuses = self.status()?;
+        let mut servers = statuses.into_iter().filter_map(|one| one.server);
         let server = servers.find(|server| server.name == name);
         let id = server
             .with_context(|| format!("server {name} not found"))?

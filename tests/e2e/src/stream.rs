@@ -54,7 +54,12 @@ impl Writer {
             .spawn()
             .context("failed to start the Python client (run scripts/peers.sh to download it)")?;
         let input = child.stdin.take();
-        let output = BufReader::new(child.stdout.take().context("piped")?);
+        let output = BufReader::new(
+            child
+                .stdout
+                .take()
+                .context("the child process has no stdout pipe")?,
+        );
         let writes: Arc<Mutex<Vec<Acknowledged>>> = Arc::default();
         let reader = std::thread::spawn({
             let writes = writes.clone();
@@ -66,7 +71,9 @@ impl Writer {
                             .as_u64()
                             .context("writer output lacks a numeric field")
                     };
-                    let seconds = line["seconds"].as_f64().context("seconds")?;
+                    let seconds = line["seconds"]
+                        .as_f64()
+                        .context("writer output has no seconds field")?;
                     let acknowledged = Acknowledged {
                         write: Write {
                             revision: number("revision")?,
@@ -100,10 +107,10 @@ impl Writer {
     /// Waits until a write that began after this call is acknowledged.
     pub fn wait_for_progress(&self) -> Result<()> {
         // One write may already be in flight.
-        let wanted = self.count() + 2;
+        let target_count = self.count() + 2;
         eventually("writes make progress", TIMEOUT, || {
             let count = self.count();
-            ensure!(count >= wanted, "{count} writes so far");
+            ensure!(count >= target_count, "{count} writes so far");
             Ok(())
         })?;
         Ok(())
@@ -187,7 +194,7 @@ impl Watch {
             let ended = self.reader.as_ref().is_none_or(JoinHandle::is_finished);
             ensure!(
                 newest >= revision || ended,
-                "revision {newest} of {revision}"
+                "received events up to revision {newest}, waiting for {revision}"
             );
             Ok(())
         })?;
@@ -238,7 +245,10 @@ fn run_watch(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
                 .stdin(Stdio::null())
                 .stdout(Stdio::piped());
             let mut curl = command.spawn().context("failed to run curl")?;
-            let output = curl.stdout.take().context("piped")?;
+            let output = curl
+                .stdout
+                .take()
+                .context("the child process has no stdout pipe")?;
             shared.record.sessions.push(Session {
                 after,
                 ..Session::default()

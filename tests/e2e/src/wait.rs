@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Interval between checks, and so the longest detection delay.
+/// Interval between checks, which is also the longest delay before a condition is detected.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Calls `check` until it succeeds, and returns its value and the elapsed time. After `timeout`, fails with the last
 /// error.
 pub fn eventually<T>(
-    what: &str,
+    description: &str,
     timeout: Duration,
     mut check: impl FnMut() -> Result<T>,
 ) -> Result<(T, Duration)> {
@@ -22,7 +22,7 @@ pub fn eventually<T>(
         };
         if begin.elapsed() > timeout {
             bail!(
-                "{what}: timed out after {} s: {reason:#}",
+                "{description}: timed out after {} s: {reason:#}",
                 timeout.as_secs_f64()
             );
         }

@@ -142,7 +142,7 @@ fn validation_response(pod: &Value) -> Value {
 #[test]
 fn webhooks_and_policies_are_enforced() -> Result<()> {
     let cluster = Cluster::up(&UP)?;
-    all(&cluster).with_context(|| cluster.logs())?;
+    check_all(&cluster).with_context(|| cluster.logs())?;
     cluster.down()
 }
 
@@ -154,16 +154,16 @@ fn webhooks_are_reached_over_ipv6() -> Result<()> {
         ("TRIREME_SERVICE_CIDR", "fd43::/112"),
     ];
     let cluster = Cluster::up_with(&UP, &cidrs)?;
-    webhooks(&cluster).with_context(|| cluster.logs())?;
+    check_webhooks(&cluster).with_context(|| cluster.logs())?;
     cluster.down()
 }
 
-fn all(cluster: &Cluster) -> Result<()> {
-    webhooks(cluster)?;
-    policies(cluster, &cluster.kubectl("1.37")?)
+fn check_all(cluster: &Cluster) -> Result<()> {
+    check_webhooks(cluster)?;
+    check_policies(cluster, &cluster.kubectl("1.37")?)
 }
 
-fn webhooks(cluster: &Cluster) -> Result<()> {
+fn check_webhooks(cluster: &Cluster) -> Result<()> {
     let (new, old) = (cluster.kubectl("1.37")?, cluster.kubectl("1.20")?);
     let webhook = Webhook::start(cluster)?;
     check_mutation(&new, &old, &webhook)?;
@@ -201,8 +201,8 @@ ports: [{{name: https, port: {port}}}]
     let output = run(old, "web")?;
     ensure!(output.status.success(), "{output:?}");
     let pod = new.json(&["get", "pod", "web"])?;
-    let seen = |pod: &Value| pod["metadata"]["annotations"]["example.com/seen"] == "yes";
-    ensure!(seen(&pod), "{pod}");
+    let is_mutated = |pod: &Value| pod["metadata"]["annotations"]["example.com/seen"] == "yes";
+    ensure!(is_mutated(&pod), "{pod}");
     new.ok(&[
         "create",
         "deployment",
@@ -214,7 +214,7 @@ ports: [{{name: https, port: {port}}}]
         ensure!(
             pods["items"]
                 .as_array()
-                .is_some_and(|it| it.iter().any(seen)),
+                .is_some_and(|it| it.iter().any(is_mutated)),
             "{pods}"
         );
         Ok(())
@@ -239,7 +239,7 @@ fn check_validation(kubectl: &Kubectl, webhook: &Webhook) -> Result<()> {
 }
 
 /// Checks that a new policy is promptly enforced on every server.
-fn policies(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
+fn check_policies(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     kubectl.apply(
         "
 apiVersion: admissionregistration.k8s.io/v1
@@ -276,12 +276,12 @@ spec: {policyName: few, validationActions: [Deny]}
             "--image=trireme.local/hello",
             "--dry-run=server",
         ];
-        let (_, took) = eventually("the policy is enforced", PROPAGATION_TIMEOUT, || {
+        let (_, elapsed) = eventually("the policy is enforced", PROPAGATION_TIMEOUT, || {
             let error = kubectl.fails(&arguments)?;
             ensure!(error.contains(expected), "{error}");
             Ok(())
         })?;
-        println!("enforced on {server} after {took:?}");
+        println!("enforced on {server} after {elapsed:?}");
     }
     let arguments = [
         "create",

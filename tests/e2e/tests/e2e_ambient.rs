@@ -25,14 +25,15 @@ const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 #[derive(Clone, Copy)]
 struct App(&'static str, &'static str);
 
-/// `CALLER` and `WEB` are enrolled by their namespace. The caller runs with the UID that sidecar interception exempts.
+/// `CALLER` and `WEB` are enrolled by their namespace label. The caller runs with the UID that sidecar mode exempts
+/// from traffic interception.
 const CALLER: App = App("caller", "shop");
 const WEB: App = App("web", "shop");
 /// In the same namespace, `OUTSIDER` opts out and a NetworkPolicy blocks `CUT_OFF` from reaching the servers.
 const OUTSIDER: App = App("outsider", "shop");
 const CUT_OFF: App = App("cut-off", "shop");
 /// A workload with a sidecar.
-const SIDE: App = App("side", "sidecars");
+const WITH_SIDECAR: App = App("side", "sidecars");
 /// A workload that is labelled while it runs.
 const LATE: App = App("late", "default");
 
@@ -70,8 +71,8 @@ fn text(value: &Value) -> Result<&str> {
         .with_context(|| format!("{value} is not a string"))
 }
 
-fn wait_for<T>(what: &str, check: impl FnMut() -> Result<T>) -> Result<T> {
-    Ok(eventually(what, TIMEOUT, check)?.0)
+fn wait_for<T>(description: &str, check: impl FnMut() -> Result<T>) -> Result<T> {
+    Ok(eventually(description, TIMEOUT, check)?.0)
 }
 
 struct Mesh {
@@ -93,12 +94,12 @@ impl Mesh {
         Ok(command)
     }
 
-    fn prints(&self, line: &str, args: &[&str]) -> Result<()> {
+    fn expect_output(&self, line: &str, args: &[&str]) -> Result<()> {
         wait_for(line, || {
             let output = self.trireme(line)?.output()?;
-            let printed = String::from_utf8_lossy(&output.stdout);
+            let stdout = String::from_utf8_lossy(&output.stdout);
             ensure!(
-                args.iter().all(|it| printed.contains(it)),
+                args.iter().all(|it| stdout.contains(it)),
                 "{args:?}: {output:?}"
             );
             Ok(())
@@ -135,11 +136,11 @@ impl Mesh {
         &self,
         from: App,
         to: App,
-        how: &str,
+        expectation: &str,
         predicate: impl Fn(&Response) -> bool,
     ) -> Result<()> {
         let pod = self.pod(from)?;
-        wait_for(&format!("{} calls {} {how}", from.0, to.0), || {
+        wait_for(&format!("{} calls {} {expectation}", from.0, to.0), || {
             let response = self.call(&pod, to)?;
             ensure!(predicate(&response), "{response:?}");
             Ok(())
@@ -150,12 +151,12 @@ impl Mesh {
     fn expect_mtls(&self, from: App, to: App) -> Result<()> {
         let identity =
             |App(name, namespace)| format!("spiffe://cluster.local/ns/{namespace}/sa/{name}");
-        let ends = [
+        let identity_fields = [
             format!("URI={}", identity(from)),
             format!("By={}", identity(to)),
         ];
         self.expect_call(from, to, "with mTLS", |it| {
-            it.status == 200 && ends.iter().all(|end| it.body.contains(end))
+            it.status == 200 && identity_fields.iter().all(|end| it.body.contains(end))
         })
     }
 
@@ -203,9 +204,9 @@ impl Mesh {
     }
 
     fn logs(&self) -> String {
-        let of = |node| std::fs::read_to_string(self.data_of(node).join("mesh/proxy.log"));
+        let read = |node| std::fs::read_to_string(self.data_of(node).join("mesh/proxy.log"));
         let proxies =
-            NODES.map(|node| format!("proxy of {node}:\n{}", of(node).unwrap_or_default()));
+            NODES.map(|node| format!("proxy of {node}:\n{}", read(node).unwrap_or_default()));
         format!("{}\n{}", proxies.join("\n"), self.cluster.logs())
     }
 }
@@ -234,23 +235,23 @@ fn start(mesh: &Mesh) -> Result<()> {
     items.extend(manifests(OUTSIDER, "node-1", |it| {
         it["metadata"]["labels"][LABEL] = "none".into()
     }));
-    items.extend(manifests(SIDE, "node-1", |_| {}));
+    items.extend(manifests(WITH_SIDECAR, "node-1", |_| {}));
     items.extend(manifests(LATE, "node-2", |_| {}));
     let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
     let applied = mesh
         .kubectl
         .with_input(&["apply", "-f", "-"], &list.to_string())?;
-    let warned = String::from_utf8_lossy(&applied.stderr);
+    let warnings = String::from_utf8_lossy(&applied.stderr);
     ensure!(
         applied.status.success()
-            && warned.contains("excludeInboundPorts]: has no effect without a sidecar"),
-        "{warned}"
+            && warnings.contains("excludeInboundPorts]: has no effect without a sidecar"),
+        "{warnings}"
     );
     for (app, is_enrolled) in [
         (CALLER, true),
         (WEB, true),
         (OUTSIDER, false),
-        (SIDE, false),
+        (WITH_SIDECAR, false),
         (LATE, false),
     ] {
         let pod = wait_for(&format!("{} is ready", app.0), || {
@@ -279,15 +280,15 @@ fn start(mesh: &Mesh) -> Result<()> {
 
 fn identities(mesh: &Mesh) -> Result<()> {
     mesh.expect_mtls(CALLER, WEB)?;
-    mesh.expect_mtls(SIDE, WEB)?;
-    mesh.expect_mtls(CALLER, SIDE)?;
+    mesh.expect_mtls(WITH_SIDECAR, WEB)?;
+    mesh.expect_mtls(CALLER, WITH_SIDECAR)?;
     mesh.expect_plaintext(OUTSIDER, WEB)?;
     mesh.expect_plaintext(CALLER, OUTSIDER)?;
     let command = format!(
         "mesh identity -n shop pod/{}",
         text(&mesh.pod(WEB)?["metadata"]["name"])?
     );
-    mesh.prints(&command, &["spiffe://cluster.local/ns/shop/sa/web"])
+    mesh.expect_output(&command, &["spiffe://cluster.local/ns/shop/sa/web"])
 }
 
 fn policies(mesh: &Mesh) -> Result<()> {
@@ -306,9 +307,9 @@ spec:
   selector: {matchLabels: {app: web}}
   rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/caller]}}]}]",
     )?;
-    mesh.expect_call(SIDE, WEB, "and is denied", |it| it.status == 403)?;
+    mesh.expect_call(WITH_SIDECAR, WEB, "and is denied", |it| it.status == 403)?;
     mesh.expect_mtls(CALLER, WEB)?;
-    mesh.prints(
+    mesh.expect_output(
         "explain route -n sidecars --from deploy/side --to http://web.shop/",
         &["=> 403", "callers"],
     )
@@ -341,16 +342,16 @@ fn telemetry(mesh: &Mesh) -> Result<()> {
     }
     let mut tap = mesh.trireme("mesh tap -n shop deploy/web --count 1")?;
     let mut tap = tap.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-    let seen = wait_for("the tap captures a request", || {
+    let captured = wait_for("the tap captures a request", || {
         mesh.call(&caller, WEB)?;
         tap.try_wait()?.context("the tap is still waiting")
     });
     tap.kill()?;
-    let printed = String::from_utf8(tap.wait_with_output()?.stdout)?;
-    seen?;
+    let stdout = String::from_utf8(tap.wait_with_output()?.stdout)?;
+    captured?;
     ensure!(
-        printed.contains("/headers") && printed.contains("caller"),
-        "{printed}"
+        stdout.contains("/headers") && stdout.contains("caller"),
+        "{stdout}"
     );
     Ok(())
 }
@@ -380,12 +381,12 @@ fn killed_agent(mesh: &Mesh) -> Result<()> {
     let args = mesh.cluster.stop_machine("node-2", Signal::SIGKILL)?;
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.kubectl(&format!("label pods -l app=late {LABEL}=ambient"))?;
-    // The label alone must not make clients use mTLS.
+    // Until the agent has enrolled the pod, the label alone must not make clients use mTLS.
     mesh.expect_plaintext(CALLER, LATE)?;
     mesh.cluster
         .start_machine("node-2", &e2e::cluster::trireme()?, &args)?;
     mesh.expect_mtls(CALLER, LATE)?;
-    mesh.expect_mtls(LATE, SIDE)?;
+    mesh.expect_mtls(LATE, WITH_SIDECAR)?;
     ensure!(
         proxy.is_some() && mesh.proxy("node-2") == proxy,
         "the node proxy was restarted"
@@ -399,8 +400,8 @@ fn killed_proxy(mesh: &Mesh) -> Result<()> {
     mesh.kill_proxy("node-2")?;
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.expect_mtls(CALLER, LATE)?;
-    // Without an agent the proxy is not restarted, and traffic must fail closed, including plaintext that passed
-    // before.
+    // Without an agent, the proxy is not restarted. Traffic must then fail closed, including plaintext traffic that was
+    // allowed before.
     let (outsider, late) = (mesh.pod(OUTSIDER)?, mesh.pod(LATE)?);
     let args = mesh.cluster.stop_machine("node-2", Signal::SIGKILL)?;
     // Use IP addresses, because the agent serves DNS.
@@ -428,12 +429,12 @@ fn killed_proxy(mesh: &Mesh) -> Result<()> {
 }
 
 fn unenrollment(mesh: &Mesh) -> Result<()> {
-    let is_without_proxy = |node: &str| {
+    let wait_for_no_proxy = |node: &str| {
         wait_for(&format!("{node} has no proxy"), || {
-            let orders = std::fs::read_dir(mesh.data_of(node).join("mesh/pods"))?.count();
+            let enrolled_pods = std::fs::read_dir(mesh.data_of(node).join("mesh/pods"))?.count();
             ensure!(
-                orders == 0 && mesh.proxy(node).is_none(),
-                "{orders} pods are still enrolled"
+                enrolled_pods == 0 && mesh.proxy(node).is_none(),
+                "{enrolled_pods} pods are still enrolled"
             );
             Ok(())
         })
@@ -442,15 +443,17 @@ fn unenrollment(mesh: &Mesh) -> Result<()> {
     mesh.wait_for_condition(LATE, None)?;
     mesh.expect_plaintext(CALLER, LATE)?;
     mesh.kubectl("-n shop delete deployment caller --wait=false")?;
-    is_without_proxy("node-1")?;
+    wait_for_no_proxy("node-1")?;
     mesh.kubectl(&format!("label namespace shop {LABEL}-"))?;
-    is_without_proxy("node-2")?;
-    for app in [OUTSIDER, SIDE, LATE] {
+    wait_for_no_proxy("node-2")?;
+    for app in [OUTSIDER, WITH_SIDECAR, LATE] {
         mesh.expect_plaintext(app, WEB)?;
     }
     mesh.kubectl(&format!("label namespace shop {LABEL}=ambient"))?;
-    mesh.expect_call(SIDE, WEB, "and is denied again", |it| it.status == 403)?;
-    // No restarts means that the probes reached the applications throughout.
+    mesh.expect_call(WITH_SIDECAR, WEB, "and is denied again", |it| {
+        it.status == 403
+    })?;
+    // A restart count of zero shows that the liveness probes reached the applications throughout.
     for app in [WEB, LATE] {
         let status = &mesh.pod(app)?["status"];
         ensure!(
@@ -474,11 +477,11 @@ fn label_enrolls_pods_in_ambient_mesh() -> Result<()> {
         ("no start without the proxy", no_start_without_the_proxy),
         ("killed agent", killed_agent),
         ("killed proxy", killed_proxy),
-        ("leaving", unenrollment),
+        ("unenrollment", unenrollment),
     ] {
-        let began = Instant::now();
+        let started_at = Instant::now();
         part(&mesh).with_context(|| format!("{name}\n{}", mesh.logs()))?;
-        println!("{name}: {:.1?}", began.elapsed());
+        println!("{name}: {:.1?}", started_at.elapsed());
     }
     ensure!(
         mesh.proxy("node-2").is_some(),
@@ -489,22 +492,22 @@ fn label_enrolls_pods_in_ambient_mesh() -> Result<()> {
 
 /// Returns the output of `trireme mesh identity` for the caller and the server.
 fn certificates(mesh: &Mesh) -> Result<[Value; 2]> {
-    let of = |app| {
+    let read = |app| {
         let pod = mesh.pod(app)?;
         let name = text(&pod["metadata"]["name"])?;
         let line = format!("mesh identity -n shop pod/{name} -o json");
         let output = mesh.trireme(&line)?.output()?;
         serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))
     };
-    Ok([of(CALLER)?, of(WEB)?])
+    Ok([read(CALLER)?, read(WEB)?])
 }
 
 /// Returns the service account tokens that the node proxies hold for their pods.
 fn tokens(mesh: &Mesh) -> Result<Vec<String>> {
     let mut all = Vec::new();
     for node in NODES {
-        for order in std::fs::read_dir(mesh.data_of(node).join("mesh/pods"))? {
-            all.push(std::fs::read_to_string(order?.path().join("root/token"))?);
+        for entry in std::fs::read_dir(mesh.data_of(node).join("mesh/pods"))? {
+            all.push(std::fs::read_to_string(entry?.path().join("root/token"))?);
         }
     }
     Ok(all)
@@ -581,17 +584,17 @@ spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnecti
     )?;
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.kubectl("-n istio-system annotate secret istio-ca-secret mesh.trireme.io/rotate=now")?;
-    let (caller, mut lost) = (mesh.pod(CALLER)?, Vec::new());
+    let (caller, mut failures) = (mesh.pod(CALLER)?, Vec::new());
     eventually("only the new root is trusted", 4 * TIMEOUT, || {
         let responses = (0..4).map(|_| mesh.call(&caller, WEB));
-        lost.extend(responses.filter(|it| !it.as_ref().is_ok_and(|it| it.status == 200)));
+        failures.extend(responses.filter(|it| !it.as_ref().is_ok_and(|it| it.status == 200)));
         for (now, old) in certificates(mesh)?.iter().zip(&old) {
             let roots = &now["roots"];
             ensure!(
                 roots[0].is_object() && roots[1].is_null(),
                 "expected exactly one root: {now}"
             );
-            let serial = |of: &Value| of["roots"][0]["serial_number"].clone();
+            let serial = |read: &Value| read["roots"][0]["serial_number"].clone();
             ensure!(
                 serial(now) != serial(old),
                 "the old root is still in use: {now}"
@@ -599,7 +602,7 @@ spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnecti
         }
         Ok(())
     })?;
-    ensure!(lost.is_empty(), "{lost:?}");
+    ensure!(failures.is_empty(), "{failures:?}");
     mesh.expect_mtls(CALLER, WEB)
 }
 

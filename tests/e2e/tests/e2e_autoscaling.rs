@@ -126,14 +126,14 @@ fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     ];
     kubectl.ok(&role)?;
     let account = "--serviceaccount=default:scraper";
-    let bound = [
+    let binding = [
         "create",
         "clusterrolebinding",
         "scraper",
         "--clusterrole=scraper",
         account,
     ];
-    kubectl.ok(&bound)?;
+    kubectl.ok(&binding)?;
     let page = agent.send("GET", "/metrics/cadvisor", "", b"")?;
     let series = "container_network_receive_bytes_total{container=\"\"";
     ensure!(

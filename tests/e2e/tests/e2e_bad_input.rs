@@ -26,14 +26,14 @@ const HALF_BYTES: usize = 850_000;
 const HISTORY: (&str, &str) = ("TRIREME_HISTORY_SECONDS", "3");
 
 /// Results of all cases.
-struct Table {
+struct CaseResults {
     rest: Rest,
     collections: Vec<String>,
     rows: Vec<(String, String, String)>,
     failures: Vec<String>,
 }
 
-impl Table {
+impl CaseResults {
     /// Runs a case, and checks that it was rejected as expected and that no object changed.
     fn case(
         &mut self,
@@ -44,8 +44,8 @@ impl Table {
         let before = versions(&self.rest, &self.collections)?;
         let outcome = case();
         let after = versions(&self.rest, &self.collections)?;
-        let seen = match outcome {
-            Ok(seen) => seen,
+        let summary = match outcome {
+            Ok(summary) => summary,
             Err(error) => {
                 self.failures.push(format!("{client}, {name}: {error:#}"));
                 "WRONG".to_owned()
@@ -59,7 +59,8 @@ impl Table {
             self.failures
                 .push(format!("{client}, {name}: changed {changed:?}"));
         }
-        self.rows.push((client.to_owned(), name.to_owned(), seen));
+        self.rows
+            .push((client.to_owned(), name.to_owned(), summary));
         Ok(())
     }
 
@@ -72,8 +73,8 @@ impl Table {
 
     fn finish(self) -> Result<()> {
         println!("{:<14} {:<44} rejected with", "client", "case");
-        for (client, name, seen) in &self.rows {
-            println!("{client:<14} {name:<44} {seen}");
+        for (client, name, summary) in &self.rows {
+            println!("{client:<14} {name:<44} {summary}");
         }
         println!("{} cases, {} failed", self.rows.len(), self.failures.len());
         ensure!(self.failures.is_empty(), "{}", self.failures.join("\n"));
@@ -85,8 +86,14 @@ impl Table {
 fn collections(rest: &Rest) -> Result<Vec<String>> {
     let groups = rest.get_all(&["/apis".to_owned()])?.remove(0);
     let mut paths = vec!["/api/v1".to_owned()];
-    for group in groups["groups"].as_array().context("groups")? {
-        for version in group["versions"].as_array().context("versions")? {
+    for group in groups["groups"]
+        .as_array()
+        .context("discovery has no groups")?
+    {
+        for version in group["versions"]
+            .as_array()
+            .context("discovery group has no versions")?
+        {
             let version = version["groupVersion"]
                 .as_str()
                 .context("discovery entry has no groupVersion")?;
@@ -95,7 +102,10 @@ fn collections(rest: &Rest) -> Result<Vec<String>> {
     }
     let mut collections = Vec::new();
     for (path, list) in paths.iter().zip(rest.get_all(&paths)?) {
-        for resource in list["resources"].as_array().context("resources")? {
+        for resource in list["resources"]
+            .as_array()
+            .context("discovery has no resources")?
+        {
             let listed = resource["verbs"]
                 .as_array()
                 .is_some_and(|verbs| verbs.iter().any(|verb| verb == "list"));
@@ -137,7 +147,7 @@ fn invalid_input_is_rejected_like_kubernetes_without_side_effects() -> Result<()
             kubectl.ok(&["get", "serviceaccount", "default"])
         })?;
         kubectl.ok(&["create", "configmap", "there", "--from-literal=key=one"])?;
-        let mut table = Table {
+        let mut table = CaseResults {
             collections: collections(&rest)?,
             rest: rest.clone(),
             rows: Vec::new(),
@@ -151,7 +161,7 @@ fn invalid_input_is_rejected_like_kubernetes_without_side_effects() -> Result<()
         }
         let done = raw_cases(&mut table, &rest, &stale);
         table.record_error(done);
-        let done = limits::rejected(&mut table, &kubectl, &rest);
+        let done = limits::check_rejections(&mut table, &kubectl, &rest);
         table.record_error(done);
         let done = credential_cases(&mut table, &cluster, &rest);
         table.record_error(done);
@@ -186,7 +196,12 @@ fn pod(name: &str, container: &str, rest: &str) -> String {
 }
 
 /// Runs the kubectl cases. The two versions word some client-side errors differently.
-fn kubectl_cases(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &str) -> Result<()> {
+fn kubectl_cases(
+    table: &mut CaseResults,
+    kubectl: &Kubectl,
+    version: &str,
+    stale: &str,
+) -> Result<()> {
     let older = version == VERSIONS[0];
     let pick = |one: &'static str, other: &'static str| if older { one } else { other };
     let client = format!("kubectl {version}");
@@ -399,11 +414,11 @@ const fn invalid(field: &'static str, message: &'static str) -> ExpectedError {
 
 fn check(response: &e2e::rest::RestResponse, expected: &ExpectedError) -> Result<String> {
     let status = response.json()?;
-    let seen = format!(
+    let summary = format!(
         "{} {} {}",
         response.code, status["reason"], status["message"]
     );
-    let right = response.code == expected.code
+    let status_matches = response.code == expected.code
         && status["kind"] == "Status"
         && status["status"] == "Failure"
         && status["code"] == expected.code
@@ -411,19 +426,19 @@ fn check(response: &e2e::rest::RestResponse, expected: &ExpectedError) -> Result
         && status["message"]
             .as_str()
             .is_some_and(|message| message.contains(expected.message));
-    let named = expected.field.is_empty()
+    let field_matches = expected.field.is_empty()
         || status["details"]["causes"]
             .as_array()
             .is_some_and(|causes| causes.iter().any(|cause| cause["field"] == expected.field));
     ensure!(
-        right && named,
+        status_matches && field_matches,
         "unexpected response {}: {status}",
         response.code
     );
-    Ok(first_line(&seen))
+    Ok(first_line(&summary))
 }
 
-fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
+fn raw_cases(table: &mut CaseResults, rest: &Rest, stale: &str) -> Result<()> {
     const JSON: &str = "application/json";
     const YAML: &str = "application/yaml";
     const MERGE: &str = "application/merge-patch+json";
@@ -440,7 +455,7 @@ fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"key": value}})
             .to_string()
     };
-    let there = format!("{CONFIG_MAPS}/there");
+    let existing_path = format!("{CONFIG_MAPS}/there");
     let big = "x".repeat(BIG_BYTES);
     let volume = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "m"}, "spec": {"containers": [
         {"name": "main", "image": "x", "volumeMounts": [{"name": "nothing", "mountPath": "/x"}]}]}});
@@ -466,12 +481,12 @@ fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
             invalid("metadata.name", "metadata.name: Invalid value: \"Not_Good\"")),
         ("missing namespace", "POST", "/api/v1/namespaces/nowhere/configmaps".into(), JSON, config_map("x", "x"),
             expected_error(404, "NotFound", "namespaces \"nowhere\" not found")),
-        ("conflicting resourceVersion", "PUT", there.clone(), JSON, stale.into(),
+        ("conflicting resourceVersion", "PUT", existing_path.clone(), JSON, stale.into(),
             expected_error(409, "Conflict", "Operation cannot be fulfilled on configmaps \"there\": the object has been modified")),
-        ("conflicting resourceVersion in a patch", "PATCH", there.clone(), MERGE,
+        ("conflicting resourceVersion in a patch", "PATCH", existing_path.clone(), MERGE,
             "{\"metadata\": {\"resourceVersion\": \"1\"}, \"data\": {\"key\": \"two\"}}".into(),
             expected_error(409, "Conflict", "the object has been modified")),
-        ("conflicting resourceVersion in a deletion", "DELETE", there.clone(), JSON,
+        ("conflicting resourceVersion in a deletion", "DELETE", existing_path.clone(), JSON,
             "{\"kind\": \"DeleteOptions\", \"apiVersion\": \"v1\", \"preconditions\": {\"resourceVersion\": \"1\"}}".into(),
             expected_error(409, "Conflict", "Precondition failed")),
         ("oversized object", "POST", CONFIG_MAPS.into(), JSON, config_map("big", &big),
@@ -504,7 +519,7 @@ fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
     }
     // A patch that is itself small enough can still push a ConfigMap over its limit.
     let half = json!({"data": {"other": "y".repeat(HALF_BYTES)}}).to_string();
-    let response = rest.send("PATCH", &there, MERGE, half.as_bytes())?;
+    let response = rest.send("PATCH", &existing_path, MERGE, half.as_bytes())?;
     ensure!(
         response.code == 200,
         "the first patch should be accepted: {}",
@@ -512,7 +527,7 @@ fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
     );
     let other = json!({"data": {"third": "z".repeat(HALF_BYTES)}}).to_string();
     table.case("HTTPS", "object that a patch makes too large", || {
-        let response = rest.send("PATCH", &there, MERGE, other.as_bytes())?;
+        let response = rest.send("PATCH", &existing_path, MERGE, other.as_bytes())?;
         check(
             &response,
             &expected_error(
@@ -526,9 +541,9 @@ fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
 
 /// Runs the authentication and authorization cases: an untrusted, expired, unprivileged or missing certificate, and a
 /// forged token.
-fn credential_cases(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result<()> {
+fn credential_cases(table: &mut CaseResults, cluster: &Cluster, rest: &Rest) -> Result<()> {
     let scratch = cluster.scratch();
-    let own = TestCa::of_server(&cluster.data().join("server-1"))?;
+    let cluster_ca = TestCa::of_server(&cluster.data().join("server-1"))?;
     let body = json!({"metadata": {"name": "stolen"}}).to_string();
     let cases = [
         (
@@ -538,12 +553,12 @@ fn credential_cases(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result
         ),
         (
             "expired certificate",
-            own.issue("yesterday", true, scratch)?,
+            cluster_ca.issue("yesterday", true, scratch)?,
             expected_error(401, "Unauthorized", "Unauthorized"),
         ),
         (
             "certificate without permissions",
-            own.issue("eve", false, scratch)?,
+            cluster_ca.issue("eve", false, scratch)?,
             expected_error(
                 403,
                 "Forbidden",
@@ -595,7 +610,7 @@ fn credential_cases(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result
 
 /// Checks that a compacted resource version yields 410: as an event in a watch, and as the response to an exact list.
 fn expired_version_cases(
-    table: &mut Table,
+    table: &mut CaseResults,
     cluster: &Cluster,
     rest: &Rest,
     stale: &str,
@@ -657,24 +672,29 @@ fn expired_version_cases(
 /// Checks that pods with missing dependencies report the reason, and start once the dependencies exist.
 fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
     let mount = ", volumeMounts: [{name: v, mountPath: /v}]";
-    let of_config_map = pod(
+    let needs_config_map = pod(
         "of-config-map",
         mount,
         "  volumes: [{name: v, configMap: {name: missing}}]\n",
     );
-    let of_secret = pod(
+    let needs_secret = pod(
         "of-secret",
         mount,
         "  volumes: [{name: v, secret: {secretName: missing}}]\n",
     );
-    let of_variable = pod(
+    let needs_variable = pod(
         "of-variable",
         ", env: [{name: A, valueFrom: {configMapKeyRef: {name: missing, key: a}}}]",
         "",
     );
     // Nothing listens on this port. `e2e_pods` covers registry authentication errors.
-    let of_image = pod("of-image", "", "").replace("trireme.local/hello", "127.0.0.1:9/none:v1");
-    for manifest in [&of_config_map, &of_secret, &of_variable, &of_image] {
+    let needs_image = pod("of-image", "", "").replace("trireme.local/hello", "127.0.0.1:9/none:v1");
+    for manifest in [
+        &needs_config_map,
+        &needs_secret,
+        &needs_variable,
+        &needs_image,
+    ] {
         kubectl.apply(manifest)?;
     }
     let waits = [

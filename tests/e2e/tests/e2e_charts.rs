@@ -176,10 +176,10 @@ fn gateway(kubectl: &Kubectl) -> Result<IpAddr> {
 }
 
 fn check_all_resources(kubectl: &Kubectl) -> Result<()> {
-    let ready = |kind: &str, field: &str, wanted: u64| -> Result<()> {
+    let ready = |kind: &str, field: &str, expected: u64| -> Result<()> {
         let list = kubectl.json(&["get", kind, "-l", "app.kubernetes.io/instance=shop"])?;
         let found = &list["items"][0]["status"][field];
-        ensure!(*found == wanted, "{kind}: {field} is {found}");
+        ensure!(*found == expected, "{kind}: {field} is {found}");
         Ok(())
     };
     ready("statefulsets", "readyReplicas", 2)?;
@@ -258,12 +258,12 @@ fn pods(kubectl: &Kubectl) -> Result<Vec<String>> {
 }
 
 fn check_only_pvcs_remain(kubectl: &Kubectl) -> Result<()> {
-    let of_chart = "app.kubernetes.io/managed-by=Helm";
+    let chart_selector = "app.kubernetes.io/managed-by=Helm";
     let kinds = "statefulset,deployment,daemonset,cronjob,service,configmap,secret,ingress,hpa,pdb,\
                  networkpolicy,serviceaccount,role,rolebinding,offers";
     eventually("all of the chart's objects are deleted", TIMEOUT, || {
-        let left = kubectl.ok(&["get", kinds, "-l", of_chart, "-o", "name"])?;
-        ensure!(left.is_empty(), "{left}");
+        let remaining = kubectl.ok(&["get", kinds, "-l", chart_selector, "-o", "name"])?;
+        ensure!(remaining.is_empty(), "{remaining}");
         let pods = kubectl.ok(&[
             "get",
             "pods",

@@ -76,7 +76,9 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
     eventually("the cluster has no leader", TIMEOUT, || {
         let status = cluster.status()?;
         ensure!(status["led"] == false, "{status}");
-        let servers = status["servers"].as_array().context("servers")?;
+        let servers = status["servers"]
+            .as_array()
+            .context("status lists no servers")?;
         let full = servers.iter().filter(|server| {
             let message = server["message"].as_str().unwrap_or_default();
             message.contains("disk is full")
@@ -88,10 +90,10 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
     for filler in &fillers {
         std::fs::remove_file(filler)?;
     }
-    let (_, took) = eventually("writes are accepted again", TIMEOUT, || {
+    let (_, elapsed) = eventually("writes are accepted again", TIMEOUT, || {
         kubectl.ok(&["create", "configmap", "after", "--request-timeout=5s"])
     })?;
-    println!("writes resumed {took:?} after space was freed");
+    println!("writes resumed {elapsed:?} after space was freed");
     let names = kubectl.ok(&["get", "configmaps", "-o", "name"])?;
     ensure!(
         names.contains("configmap/before") && names.contains("configmap/after"),

@@ -29,7 +29,7 @@ fn running_cluster_converts_to_dual_stack() -> Result<()> {
     let size = ["--servers", "1", "--nodes", "2", "--no-sample"];
     let mut cluster = Cluster::up(&[&size[..], &["--registries", mirrors]].concat())?;
     let kubectl = cluster.kubectl(KUBECTL)?;
-    let before = before(&kubectl, &image).with_context(|| cluster.logs())?;
+    let before = create_ipv4_workload(&kubectl, &image).with_context(|| cluster.logs())?;
 
     let server = Pid::from_raw(cluster.pid_of("server-1")?);
     kill(server, Signal::SIGTERM)?;
@@ -42,9 +42,9 @@ fn running_cluster_converts_to_dual_stack() -> Result<()> {
     let after = || -> Result<()> {
         wait_for_pod_cidrs(&cluster, &kubectl)?;
         check_existing_objects(&kubectl, &before)?;
-        pods(&kubectl, &image)?;
-        services(&kubectl)?;
-        policies(&kubectl)
+        check_new_pods(&kubectl, &image)?;
+        check_services(&kubectl)?;
+        check_policies(&kubectl)
     };
     after().with_context(|| cluster.logs())?;
     cluster.down()
@@ -85,7 +85,7 @@ spec:
     )
 }
 
-fn ready(kubectl: &Kubectl) -> Result<String> {
+fn wait_until_ready(kubectl: &Kubectl) -> Result<String> {
     let wait = ["wait", "--for=condition=Ready", "pod", "--all"];
     kubectl.ok(&[&wait[..], &["--timeout=60s"]].concat())
 }
@@ -102,7 +102,7 @@ fn stable_fields(kubectl: &Kubectl) -> Result<Value> {
     Ok(json!([status["podIPs"], container["containerID"]]))
 }
 
-fn before(kubectl: &Kubectl, image: &str) -> Result<Value> {
+fn create_ipv4_workload(kubectl: &Kubectl, image: &str) -> Result<Value> {
     eventually("the default ServiceAccount exists", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
@@ -118,7 +118,7 @@ fn before(kubectl: &Kubectl, image: &str) -> Result<Value> {
         rejection.contains("not configured for dual-stack"),
         "{rejection}"
     );
-    ready(kubectl)?;
+    wait_until_ready(kubectl)?;
     stable_fields(kubectl)
 }
 
@@ -154,16 +154,18 @@ fn check_existing_objects(kubectl: &Kubectl, before: &Value) -> Result<()> {
     Ok(())
 }
 
-fn pods(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_new_pods(kubectl: &Kubectl, image: &str) -> Result<()> {
     let new = [
         pod(image, "web", NODES[0], 8089),
         pod(image, "client", NODES[1], 8088),
         pod(image, "guest", NODES[1], 8089),
     ];
     kubectl.apply(&new.concat())?;
-    ready(kubectl)?;
+    wait_until_ready(kubectl)?;
     let found = kubectl.json(&["get", "pod", "web"])?;
-    let addresses = found["status"]["podIPs"].as_array().context("podIPs")?;
+    let addresses = found["status"]["podIPs"]
+        .as_array()
+        .context("pod status has no podIPs")?;
     let addresses: Vec<&str> = addresses
         .iter()
         .filter_map(|it| it["ip"].as_str())
@@ -172,8 +174,11 @@ fn pods(kubectl: &Kubectl, image: &str) -> Result<()> {
     ensure!(both, "{addresses:?}");
     ensure!(found["status"]["podIP"] == addresses[0], "{found}");
     let inside = |words: &[&str]| kubectl.ok(&[&["exec", "web", "--"][..], words].concat());
-    let told = inside(&["sh", "-c", "echo $ADDRESSES"])?;
-    ensure!(told.trim() == addresses.join(","), "{told}");
+    let env_addresses = inside(&["sh", "-c", "echo $ADDRESSES"])?;
+    ensure!(
+        env_addresses.trim() == addresses.join(","),
+        "{env_addresses}"
+    );
     let hosts = inside(&["cat", "/etc/hosts"])?;
     for address in addresses {
         ensure!(hosts.contains(&format!("{address}\tweb\n")), "{hosts}");
@@ -194,26 +199,26 @@ fn expect_reachability(
     from: &str,
     address: &str,
     port: u16,
-    wanted: bool,
+    expected: bool,
 ) -> Result<()> {
-    let what = format!("reachability from {from} to {address} port {port} is {wanted}");
-    eventually(&what, TIMEOUT, || {
+    let description = format!("reachability from {from} to {address} port {port} is {expected}");
+    eventually(&description, TIMEOUT, || {
         let found = is_reachable(kubectl, from, address, port)?;
-        ensure!(found == wanted, "reachable: {found}");
+        ensure!(found == expected, "reachable: {found}");
         Ok(())
     })?;
     Ok(())
 }
 
-fn services(kubectl: &Kubectl) -> Result<()> {
+fn check_services(kubectl: &Kubectl) -> Result<()> {
     kubectl.apply(&service("web", "RequireDualStack"))?;
     let service = kubectl.json(&["get", "service", "web"])?;
     let addresses = texts(&service["spec"]["clusterIPs"]);
     let both = addresses.len() == 2 && addresses[1].starts_with("fd43:");
     ensure!(both, "{addresses:?}");
     eventually("EndpointSlices exist for both IP families", TIMEOUT, || {
-        let of_web = ["-l", "kubernetes.io/service-name=web"];
-        let slices = kubectl.json(&[&["get", "endpointslices"][..], &of_web].concat())?;
+        let web_selector = ["-l", "kubernetes.io/service-name=web"];
+        let slices = kubectl.json(&[&["get", "endpointslices"][..], &web_selector].concat())?;
         let slices = slices["items"]
             .as_array()
             .context("response has no items")?;
@@ -226,7 +231,8 @@ fn services(kubectl: &Kubectl) -> Result<()> {
         ensure!(kinds == ["IPv4", "IPv6"], "{slices:?}");
         Ok(())
     })?;
-    // From the other node, test the cluster IPs, their DNS names and the pod's node.
+    // From a pod on the other node, test the cluster IPs and their DNS names, and then the node port and host port on
+    // the server pod's node.
     for address in &addresses {
         expect_reachability(kubectl, "client", address, 80, true)?;
         let name = ["exec", "client", "--", "getent", "hosts", address];
@@ -237,12 +243,12 @@ fn services(kubectl: &Kubectl) -> Result<()> {
     let found = kubectl.ok(&[&["exec", "client", "--"][..], &found].concat())?;
     ensure!(found.starts_with(addresses[1]), "{found}");
     let node = kubectl.json(&["get", "node", NODES[0]])?;
-    let range = texts(&node["spec"]["podCIDRs"])[1].to_owned();
-    let own = range.replace("::/64", "::1");
+    let pod_cidr = texts(&node["spec"]["podCIDRs"])[1].to_owned();
+    let node_address = pod_cidr.replace("::/64", "::1");
     let port = service["spec"]["ports"][0]["nodePort"].as_u64();
     let port = u16::try_from(port.context("Service has no node port")?)?;
-    expect_reachability(kubectl, "client", &own, port, true)?;
-    expect_reachability(kubectl, "client", &own, 8089, true)?;
+    expect_reachability(kubectl, "client", &node_address, port, true)?;
+    expect_reachability(kubectl, "client", &node_address, 8089, true)?;
 
     // An existing Service can add the second IP family and remove it again.
     let policy = |policy: &str| {
@@ -255,7 +261,7 @@ fn services(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn policies(kubectl: &Kubectl) -> Result<()> {
+fn check_policies(kubectl: &Kubectl) -> Result<()> {
     let address_of = |pod: &str| {
         let second = "jsonpath={.status.podIPs[1].ip}";
         kubectl.ok(&["get", "pod", pod, "-o", second])

@@ -1,4 +1,5 @@
-//! A node, a proxy outside the cluster, the Rust client and `trireme balance` while servers are isolated and replaced.
+//! Client failover: checks that a node, a proxy outside the cluster, the Rust client and `trireme balance` keep working
+//! while servers are isolated and replaced.
 
 use std::fs::File;
 use std::net::{SocketAddr, TcpListener};
@@ -16,9 +17,10 @@ use tokio::runtime::Runtime;
 use trireme_client::{Client, ClientConfig, WatchOptions, v1};
 use trireme_model::kinds::{CONFIG_MAP, LEASE, NODE, POD};
 
-/// A node that is silent for 10 s is tainted, and an isolated server ends its watches no sooner. Failover takes about 4 s.
+/// Time within which clients must leave an isolated server; it usually takes about 4 s. The limit is below 10 s, after
+/// which a silent node is tainted and an isolated server closes its watches anyway.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(9);
-/// For steps without a deadline of their own, on a loaded machine.
+/// Timeout for steps that have no specific deadline, allowing for a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const NODE_NAME: &str = "node-1";
@@ -52,7 +54,8 @@ fn nodes_stay_ready_under_load_while_each_server_is_isolated() -> Result<()> {
     shut_down(cluster)
 }
 
-/// The fixture's own processes log next to the machines, and `trireme down` keeps files that it did not create.
+/// Stops the cluster. The log directory is removed first, because it also has the logs of the fixture's processes and
+/// `trireme down` keeps files that it did not create.
 fn shut_down(cluster: Cluster) -> Result<()> {
     std::fs::remove_dir_all(cluster.data().join("logs"))?;
     cluster.down()
@@ -96,7 +99,10 @@ impl<'a> Fixture<'a> {
 
     fn field(&self, machine: &str, name: &str) -> Result<String> {
         let entry = self.cluster.machine(machine)?;
-        Ok(entry[name].as_str().context("no such field")?.to_owned())
+        Ok(entry[name]
+            .as_str()
+            .context("the machine's entry in up.json lacks the requested field")?
+            .to_owned())
     }
 
     fn api_address(&self, server: &str) -> Result<String> {
@@ -107,7 +113,7 @@ impl<'a> Fixture<'a> {
         ClientConfig::new(vec![address.to_owned()], self.tls.clone(), "e2e")
     }
 
-    /// Returns a client of exactly one address.
+    /// Returns a client that connects only to `address` and never fails over.
     fn client(&self, address: &str) -> Result<Client> {
         let _guard = self.runtime.enter();
         Ok(Client::fixed(self.config(address))?)
@@ -128,7 +134,7 @@ impl<'a> Fixture<'a> {
         }))
     }
 
-    /// Starts a gateway without listeners that is given one server.
+    /// Starts a gateway proxy that has no listeners and is configured with only one xDS server.
     fn proxy(&self, name: &str, server: &str) -> Result<Process> {
         let mut command = Command::new(trireme()?.with_file_name("trireme-proxy"));
         command.args(["router", "--discovery", server]);
@@ -152,7 +158,7 @@ impl<'a> Fixture<'a> {
     }
 
     /// Waits until the proxy has an xDS stream to one of these servers.
-    fn until_proxy_uses(&self, name: &str, servers: &[Client], limit: Duration) -> Result<()> {
+    fn wait_for_proxy_stream(&self, name: &str, servers: &[Client], limit: Duration) -> Result<()> {
         eventually("the proxy connects", limit, || {
             for server in servers {
                 let status = self.runtime.block_on(server.mesh_status(true))?;
@@ -166,16 +172,16 @@ impl<'a> Fixture<'a> {
         Ok(())
     }
 
-    /// Restarts the node agent with `--join` naming only this server, which it then prefers.
+    /// Restarts the node agent with only this server in `--join`, so that the agent prefers it.
     fn restart_node(&self, server: &str) -> Result<()> {
         let mut args = self.cluster.stop_machine(NODE_NAME, Signal::SIGKILL)?;
         let join = args.iter().position(|arg| arg == "--join");
-        args[join.context("no --join")? + 1] = server.to_owned();
+        args[join.context("the node agent has no --join argument")? + 1] = server.to_owned();
         self.cluster.start_machine(NODE_NAME, &trireme()?, &args)?;
         Ok(())
     }
 
-    fn until_lease_renewed(&self, client: &Client, limit: Duration) -> Result<()> {
+    fn wait_for_lease_renewal(&self, client: &Client, limit: Duration) -> Result<()> {
         let renewed = || -> Result<Value> {
             let lease = client.get(LEASE, "kube-node-lease", NODE_NAME);
             Ok(self.runtime.block_on(lease)?["spec"]["renewTime"].take())
@@ -188,8 +194,8 @@ impl<'a> Fixture<'a> {
         Ok(())
     }
 
-    /// Creates a pod, and waits for its first status: the node's watch and its writes both work.
-    fn until_pod_reported(&self, client: &Client, name: &str, limit: Duration) -> Result<()> {
+    /// Creates a pod and waits for its first status, which shows that both the node's watch and its writes work.
+    fn wait_for_pod_status(&self, client: &Client, name: &str, limit: Duration) -> Result<()> {
         let container = json!({"name": "main", "image": "trireme.local/hello"});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
             "spec": {"nodeName": NODE_NAME, "containers": [container]}});
@@ -231,7 +237,8 @@ impl<'a> Fixture<'a> {
         self.nft(server, "delete table ip isolate")
     }
 
-    /// Cuts the server at `position` (the leader is first) off from its peers while the node and the proxy use it.
+    /// Isolates the server at `position` (0 is the leader) from its peers while the node and the proxy use it. Checks
+    /// that both fail over, and then heals the partition.
     fn isolate_and_heal(&self, role: &str, position: usize) -> Result<()> {
         let mut names = self.servers.leader_first()?;
         let isolated = names.remove(position);
@@ -240,16 +247,19 @@ impl<'a> Fixture<'a> {
         let healthy = healthy.collect::<Result<Vec<_>>>()?;
         self.restart_node(&address)?;
         let _proxy = self.proxy(role, &address)?;
-        self.until_proxy_uses(role, &[self.client(&address)?], TIMEOUT)?;
-        self.until_pod_reported(&healthy[0], &format!("before-{role}"), TIMEOUT)?;
+        self.wait_for_proxy_stream(role, &[self.client(&address)?], TIMEOUT)?;
+        self.wait_for_pod_status(&healthy[0], &format!("before-{role}"), TIMEOUT)?;
 
         self.isolate(&isolated)?;
         let start = Instant::now();
-        let left = || FAILOVER_TIMEOUT.saturating_sub(start.elapsed());
-        self.until_lease_renewed(&healthy[0], left())?;
-        self.until_pod_reported(&healthy[0], &format!("after-{role}"), left())?;
-        self.until_proxy_uses(role, &healthy, left())?;
-        println!("left the isolated {role} within {:?}", start.elapsed());
+        let remaining = || FAILOVER_TIMEOUT.saturating_sub(start.elapsed());
+        self.wait_for_lease_renewal(&healthy[0], remaining())?;
+        self.wait_for_pod_status(&healthy[0], &format!("after-{role}"), remaining())?;
+        self.wait_for_proxy_stream(role, &healthy, remaining())?;
+        println!(
+            "clients failed over from the isolated {role} within {:?}",
+            start.elapsed()
+        );
         let node = self.runtime.block_on(healthy[0].get(NODE, "", NODE_NAME))?;
         ensure!(node["spec"]["taints"].is_null(), "{node}");
 
@@ -264,7 +274,7 @@ impl<'a> Fixture<'a> {
         let healthy =
             self.client(&self.api_address(other.context("there is no other server")?)?)?;
         self.restart_node(&self.api_address(server)?)?;
-        self.until_pod_reported(&healthy, &format!("before-{server}"), TIMEOUT)?;
+        self.wait_for_pod_status(&healthy, &format!("before-{server}"), TIMEOUT)?;
         let writers = (0..4).map(|writer| {
             let (client, server) = (healthy.clone(), server.to_owned());
             self.runtime.spawn(async move {
@@ -285,7 +295,7 @@ impl<'a> Fixture<'a> {
         let (start, mut slowest, mut pods) = (Instant::now(), Duration::ZERO, 0);
         while start.elapsed() < duration {
             let created = Instant::now();
-            self.until_pod_reported(
+            self.wait_for_pod_status(
                 &healthy,
                 &format!("without-{server}-{pods}"),
                 FAILOVER_TIMEOUT,
@@ -312,12 +322,13 @@ impl<'a> Fixture<'a> {
             .wait_until_serving(self.cluster.pid_of(server)?)
     }
 
-    /// Without any quorum, proxies keep their streams, new proxies are configured, and the node keeps its server list.
+    /// Checks that when the cluster loses quorum, connected proxies keep their xDS streams, new proxies still get
+    /// configuration, and the node keeps its server list.
     fn lose_quorum_and_heal(&self) -> Result<()> {
         let address = self.api_address(SERVERS[0])?;
         let server = [self.client(&address)?];
         let _running = self.proxy("running", &address)?;
-        self.until_proxy_uses("running", &server, TIMEOUT)?;
+        self.wait_for_proxy_stream("running", &server, TIMEOUT)?;
         let connected_at = || -> Result<u64> {
             let status = self.runtime.block_on(server[0].mesh_status(true))?;
             let mut workloads = status.workloads.into_iter();
@@ -339,7 +350,7 @@ impl<'a> Fixture<'a> {
             .block_on(ended)
             .context("timed out waiting for the watch to close")?;
         let _new = self.proxy("new", &address)?;
-        self.until_proxy_uses("new", &server, TIMEOUT)?;
+        self.wait_for_proxy_stream("new", &server, TIMEOUT)?;
         let stale_read = server[0].get_at(NODE, "", NODE_NAME, "0");
         self.runtime.block_on(stale_read)?;
         let after = state()?;
@@ -347,7 +358,7 @@ impl<'a> Fixture<'a> {
 
         self.heal(SERVERS[0])?;
         self.heal(SERVERS[1])?;
-        self.until_lease_renewed(&server[0], TIMEOUT)
+        self.wait_for_lease_renewal(&server[0], TIMEOUT)
     }
 
     /// Adds a fourth server, on other ports of the first machine, and removes the three that every client started with.
@@ -393,7 +404,7 @@ impl<'a> Fixture<'a> {
             .arg("--data")
             .arg(self.cluster.scratch().join("server-4"));
         let _server = self.spawn("server-4", &mut server, Some("server-1"))?;
-        self.until_saved(|members| members.contains(&new))?;
+        self.wait_for_saved_members(|members| members.contains(&new))?;
         let survivor = self.client(&new)?;
         for name in SERVERS {
             eventually("the server is removed", TIMEOUT, || {
@@ -405,15 +416,15 @@ impl<'a> Fixture<'a> {
                 Ok(())
             })?;
         }
-        self.until_saved(|members| members == [new.clone()])?;
+        self.wait_for_saved_members(|members| members == [new.clone()])?;
         for name in SERVERS {
             // A removed server may have exited by itself.
             let _ = self.cluster.stop_machine(name, Signal::SIGKILL);
         }
 
         let all_work = |client: &Client| -> Result<()> {
-            self.until_lease_renewed(client, TIMEOUT)?;
-            self.until_proxy_uses(PROXY_NAME, std::slice::from_ref(&survivor), TIMEOUT)?;
+            self.wait_for_lease_renewal(client, TIMEOUT)?;
+            self.wait_for_proxy_stream(PROXY_NAME, std::slice::from_ref(&survivor), TIMEOUT)?;
             let through = format!("--server=https://{listen}");
             eventually("the balancer relays", TIMEOUT, || {
                 self.kubectl.ok(&[&through, "get", "--raw", "/readyz"])
@@ -436,8 +447,8 @@ impl<'a> Fixture<'a> {
         all_work(&start()?.2)
     }
 
-    /// Waits until the member lists that the node, the proxy, the balancer and the client have saved all match.
-    fn until_saved(&self, matches: impl Fn(&[String]) -> bool) -> Result<()> {
+    /// Waits until the member lists saved by the node, the proxy, the balancer and the client all satisfy `matches`.
+    fn wait_for_saved_members(&self, matches: impl Fn(&[String]) -> bool) -> Result<()> {
         let configured = format!("configured {}\n", self.api_address("server-1")?);
         let node = Path::new(&self.field(NODE_NAME, "data")?).join("node.json");
         eventually("the members are saved", TIMEOUT, || {

@@ -21,10 +21,10 @@ const MAX_MEDIAN_FAILOVER: Duration = Duration::from_secs(1);
 const PAUSED_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time within which the pods of a lost node must run elsewhere.
 const RESCHEDULE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of writes while a server is down. `DEAD_LOG_BYTES` limits the leader's log output meanwhile to a few
-/// unrelated lines.
-const DEAD_WRITES: usize = 50;
-const DEAD_LOG_BYTES: u64 = 4096;
+/// Number of writes while a server is down. Meanwhile the leader may log at most `MAX_OUTAGE_LOG_BYTES`, which allows
+/// for a few unrelated lines.
+const OUTAGE_WRITES: usize = 50;
+const MAX_OUTAGE_LOG_BYTES: u64 = 4096;
 const TIMEOUT: Duration = Duration::from_secs(90);
 const KUBECTL: &str = "1.37";
 
@@ -32,8 +32,8 @@ const KUBECTL: &str = "1.37";
 fn nothing_is_lost_when_leaders_agents_and_nodes_are_killed() -> Result<()> {
     let mut cluster = Cluster::up(&["--servers", "3", "--nodes", "2"])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
-    administrators(&cluster).with_context(|| cluster.logs())?;
-    new_tokens(&cluster).with_context(|| cluster.logs())?;
+    check_admin_kubeconfigs(&cluster).with_context(|| cluster.logs())?;
+    check_new_tokens(&cluster).with_context(|| cluster.logs())?;
     agent_kill(&mut cluster, &kubectl).with_context(|| cluster.logs())?;
     leader_stop(&cluster, &kubectl).with_context(|| cluster.logs())?;
     leader_kills(&mut cluster, &kubectl).with_context(|| cluster.logs())?;
@@ -44,7 +44,7 @@ fn nothing_is_lost_when_leaders_agents_and_nodes_are_killed() -> Result<()> {
 }
 
 /// Checks that every server has a working administrator kubeconfig.
-fn administrators(cluster: &Cluster) -> Result<()> {
+fn check_admin_kubeconfigs(cluster: &Cluster) -> Result<()> {
     for server in ["server-1", "server-2", "server-3"] {
         let machine = cluster.machine(server)?;
         let data = machine["data"]
@@ -58,14 +58,14 @@ fn administrators(cluster: &Cluster) -> Result<()> {
 }
 
 /// Checks that a new token works on every server immediately, even on one that has not yet applied its ServiceAccount.
-fn new_tokens(cluster: &Cluster) -> Result<()> {
+fn check_new_tokens(cluster: &Cluster) -> Result<()> {
     let kubeconfig = cluster.data().join("kubeconfig");
     let admin = Rest::of_kubeconfig(&kubeconfig, cluster.scratch())?;
     let leader = cluster.leader()?;
-    let late = ["server-1", "server-2"]
+    let follower = ["server-1", "server-2"]
         .into_iter()
         .find(|it| *it != leader);
-    let late = late.context("there is no follower")?;
+    let follower = follower.context("there is no follower")?;
     let at = |server: &str, client: &Rest| -> Result<Rest> {
         let address = cluster.machine(server)?["address"].clone();
         let address = address.as_str().context("machine has no address")?;
@@ -75,7 +75,7 @@ fn new_tokens(cluster: &Cluster) -> Result<()> {
         })
     };
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
-    let pid = Pid::from_raw(cluster.pid_of(late)?);
+    let pid = Pid::from_raw(cluster.pid_of(follower)?);
     for number in 0..5 {
         let make = |path: &str, body: &str| {
             let response =
@@ -97,8 +97,8 @@ fn new_tokens(cluster: &Cluster) -> Result<()> {
                 .context("TokenRequest response has no token")?
                 .to_owned(),
         );
-        let response = at(late, &admin.with(token))?.send("GET", accounts, "", b"")?;
-        // 403 shows that the token was authenticated; the account has no permissions.
+        let response = at(follower, &admin.with(token))?.send("GET", accounts, "", b"")?;
+        // 403 rather than 401 shows that the token was authenticated. The account has no permissions.
         ensure!(response.code == 403, "{} {}", response.code, response.text);
     }
     Ok(())
@@ -151,15 +151,15 @@ fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
         ensure!(logged()? == 1, "logged {} times", logged()?);
         Ok(())
     })?;
-    let quiet = std::fs::metadata(&path)?.len();
-    let began = Instant::now();
-    for number in 0..DEAD_WRITES {
+    let log_size_before = std::fs::metadata(&path)?.len();
+    let started_at = Instant::now();
+    for number in 0..OUTAGE_WRITES {
         kubectl.ok(&["create", "configmap", &format!("without-{number}")])?;
     }
-    let printed = std::fs::metadata(&path)?.len() - quiet;
+    let logged_bytes = std::fs::metadata(&path)?.len() - log_size_before;
     println!(
-        "with a dead server: {printed} bytes of log in {:?}",
-        began.elapsed()
+        "with a dead server: {logged_bytes} bytes of log in {:?}",
+        started_at.elapsed()
     );
     ensure!(
         logged()? == 1,
@@ -167,8 +167,8 @@ fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
         logged()?
     );
     ensure!(
-        printed <= DEAD_LOG_BYTES,
-        "the leader wrote {printed} bytes of log"
+        logged_bytes <= MAX_OUTAGE_LOG_BYTES,
+        "the leader wrote {logged_bytes} bytes of log"
     );
     cluster.start(&["--servers", "3", "--nodes", "2"])
 }
@@ -323,7 +323,7 @@ fn write_until(kubectl: &Kubectl, stop: &AtomicBool) -> Vec<String> {
 /// A Python client watch that resumes across all failures. It must deliver every name exactly once.
 struct Watch {
     child: std::process::Child,
-    seen: Arc<Mutex<Vec<String>>>,
+    received: Arc<Mutex<Vec<String>>>,
     reader: std::thread::JoinHandle<()>,
 }
 
@@ -338,13 +338,16 @@ impl Watch {
             .stdout(Stdio::piped())
             .spawn()
             .context("failed to start the Python client (run scripts/peers.sh to download it)")?;
-        let stdout = child.stdout.take().context("piped")?;
-        let seen = Arc::new(Mutex::new(Vec::new()));
+        let stdout = child
+            .stdout
+            .take()
+            .context("the Python client has no stdout pipe")?;
+        let received = Arc::new(Mutex::new(Vec::new()));
         let reader = std::thread::spawn({
-            let seen = seen.clone();
+            let received = received.clone();
             move || {
                 for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                    if let Ok(mut names) = seen.lock() {
+                    if let Ok(mut names) = received.lock() {
                         names.push(line);
                     }
                 }
@@ -352,12 +355,12 @@ impl Watch {
         });
         let watch = Self {
             child,
-            seen,
+            received,
             reader,
         };
         eventually("the watch has started", TIMEOUT, || {
             let names = watch
-                .seen
+                .received
                 .lock()
                 .map_err(|_| anyhow::anyhow!("the reader panicked"))?;
             ensure!(!names.is_empty(), "no events received yet");
@@ -368,9 +371,9 @@ impl Watch {
 
     fn finish(mut self, acknowledged: &[String]) -> Result<()> {
         let last = acknowledged.last().context("nothing was acknowledged")?;
-        let seen = self.seen.clone();
+        let received = self.received.clone();
         let waited = eventually("the watch receives the last write", TIMEOUT, || {
-            let names = seen
+            let names = received
                 .lock()
                 .map_err(|_| anyhow::anyhow!("the reader panicked"))?;
             ensure!(
@@ -387,7 +390,7 @@ impl Watch {
             .map_err(|_| anyhow::anyhow!("the reader panicked"))?;
         waited?;
         let names = self
-            .seen
+            .received
             .lock()
             .map_err(|_| anyhow::anyhow!("the reader panicked"))?;
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
@@ -461,7 +464,7 @@ fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         let _ = kill(Pid::from_raw(pid.trim().parse()?), Signal::SIGKILL);
     }
     let lost = Instant::now();
-    let (_, took) = eventually("the pods are rescheduled", RESCHEDULE_TIMEOUT, || {
+    let (_, elapsed) = eventually("the pods are rescheduled", RESCHEDULE_TIMEOUT, || {
         let pods = kubectl.json(&["get", "pods", "-l", "app=hello"])?;
         let running = pods["items"]
             .as_array()
@@ -470,13 +473,13 @@ fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
             .filter(|pod| {
                 pod["spec"]["nodeName"] == "node-1"
                     && pod["metadata"]["deletionTimestamp"].is_null()
-                    && ready(pod)
+                    && is_ready(pod)
             })
             .count();
         ensure!(running == 2, "{running} of 2 run on node-1");
         Ok(())
     })?;
-    println!("node lost: its pods were replaced after {took:?}");
+    println!("node lost: its pods were replaced after {elapsed:?}");
     ensure!(
         lost.elapsed() <= RESCHEDULE_TIMEOUT + Duration::from_secs(1),
         "rescheduling took too long"
@@ -490,7 +493,7 @@ fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn ready(pod: &Value) -> bool {
+fn is_ready(pod: &Value) -> bool {
     pod["status"]["conditions"]
         .as_array()
         .is_some_and(|conditions| {
@@ -555,14 +558,14 @@ spec:
     let kubectl = cluster.kubectl(KUBECTL)?;
     kubectl.apply(ONE)?;
     let pod = || kubectl.json(&["get", "pod", "one-0"]);
-    let runs_but = |uid: &Value| {
+    let wait_for_other_pod = |uid: &Value| {
         eventually("the pod runs", TIMEOUT, || {
             let pod = pod()?;
-            ensure!(ready(&pod) && pod["metadata"]["uid"] != *uid, "{pod}");
+            ensure!(is_ready(&pod) && pod["metadata"]["uid"] != *uid, "{pod}");
             Ok(pod)
         })
     };
-    let (first, _) = runs_but(&Value::Null)?;
+    let (first, _) = wait_for_other_pod(&Value::Null)?;
     let uid = &first["metadata"]["uid"];
     let node = first["spec"]["nodeName"]
         .as_str()
@@ -602,15 +605,15 @@ spec:
         "{description}"
     );
     link("up")?;
-    let (_, took) = runs_but(uid)?;
-    println!("node reconnected: its pod was replaced after {took:?}");
+    let (_, elapsed) = wait_for_other_pod(uid)?;
+    println!("node reconnected: its pod was replaced after {elapsed:?}");
     eventually(
         "the node is ready and has cleaned up the pod",
         TIMEOUT,
         || {
             let node = kubectl.json(&["get", "node", node])?;
             ensure!(
-                ready(&node) && node["spec"]["taints"][0].is_null(),
+                is_ready(&node) && node["spec"]["taints"][0].is_null(),
                 "{node}"
             );
             ensure!(!files.exists());

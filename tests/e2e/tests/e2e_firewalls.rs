@@ -12,7 +12,8 @@ use e2e::{Kubectl, Registry, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MACHINES: [(&str, &str); 2] = [("m1", "192.0.2.31"), ("m2", "192.0.2.32")];
-/// What docs/reference/ports-and-paths.md says of ports, in each firewall's words.
+/// Commands that open the ports listed in `docs/reference/ports-and-paths.md` with ufw. `FIREWALLD` opens the node
+/// ports with firewalld.
 const UFW: &str = "
 for port in 6443/tcp 6444/tcp 10250/tcp 10250/udp 8472/udp; do ufw allow $port; done
 ufw --force enable
@@ -67,12 +68,12 @@ fn pod_networking_works_with_host_firewalls() -> Result<()> {
         for (name, address) in MACHINES {
             rack.add(name, address, &packages)?;
         }
-        let result = all(&mut rack, &registry, &image, scratch.path());
+        let result = check_all(&mut rack, &registry, &image, scratch.path());
         result.with_context(|| rack.journals())
     })
 }
 
-fn all(rack: &mut Rack, registry: &Registry, image: &str, scratch: &Path) -> Result<()> {
+fn check_all(rack: &mut Rack, registry: &Registry, image: &str, scratch: &Path) -> Result<()> {
     let host = registry.host();
     let registries = format!("mirrors: {{\"{host}\": {{endpoint: [\"http://{host}\"]}}}}");
     for (name, _) in MACHINES {
@@ -90,9 +91,9 @@ fn all(rack: &mut Rack, registry: &Registry, image: &str, scratch: &Path) -> Res
         systemctl start trireme-server; trireme token create"
     );
     let token = rack.run(first, &server)?.trim().to_owned();
-    for (name, own) in MACHINES {
+    for (name, node_address) in MACHINES {
         let node = format!(
-            "echo 'OPTIONS=\"--join {address} --token {token} --address {own} --registries /root/registries.yaml\"' \
+            "echo 'OPTIONS=\"--join {address} --token {token} --address {node_address} --registries /root/registries.yaml\"' \
              > /etc/default/trireme-node; systemctl start trireme-node"
         );
         rack.run(name, &node)?;

@@ -71,8 +71,8 @@ fn rust_and_python_examples_work() -> Result<()> {
 #[ignore = "needs Go and compiles gRPC for it; scripts/test.sh long runs it"]
 fn go_example_works() -> Result<()> {
     let (cluster, config) = start_cluster()?;
-    let own = cluster.scratch().join("go");
-    let source = own.join("src");
+    let go_path = cluster.scratch().join("go");
+    let source = go_path.join("src");
     std::fs::create_dir_all(&source)?;
     let mut protoc = Command::new("protoc");
     for plugin in ["go", "go-grpc"] {
@@ -80,7 +80,7 @@ fn go_example_works() -> Result<()> {
         protoc.args([out, GENERATED.replace("--go_", &format!("--{plugin}_"))]);
     }
     run(protoc.args(["--proto_path=proto", "trireme/v1/resources.proto"]))?;
-    let path = format!("{}:/usr/share/gocode", own.display());
+    let path = format!("{}:/usr/share/gocode", go_path.display());
     let mut go = Command::new("go");
     go.args(["run", "docs/examples/go/main.go"]);
     check_output(go.env("GO111MODULE", "off").env("GOPATH", path), &config)

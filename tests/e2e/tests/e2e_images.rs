@@ -181,16 +181,20 @@ fn check_build_and_run(fixture: &Fixture, kubectl: &Kubectl) -> Result<()> {
     ensure!(first.contains("pulling ubuntu:18.04"), "{first}");
     let begin = Instant::now();
     let second = fixture.image(&build)?;
-    let took = begin.elapsed();
+    let elapsed = begin.elapsed();
     ensure!(second.matches("(cached)").count() == 4, "{second}");
-    ensure!(took < CACHED_BUILD_LIMIT, "the second build took {took:?}");
-    println!("{first}\n{second}\nthe second build took {took:?}");
+    ensure!(
+        elapsed < CACHED_BUILD_LIMIT,
+        "the second build took {elapsed:?}"
+    );
+    println!("{first}\n{second}\nthe second build took {elapsed:?}");
 
     let list = fixture.image(&["list", "--output", "json"])?;
     let list: serde_json::Value = serde_json::from_str(&list)?;
     let built = list.as_array().and_then(|list| {
-        let is_it = |it: &&serde_json::Value| it["names"].to_string().contains("library/hello:1");
-        list.iter().find(is_it).cloned()
+        let is_hello =
+            |it: &&serde_json::Value| it["names"].to_string().contains("library/hello:1");
+        list.iter().find(is_hello).cloned()
     });
     let built = built.with_context(|| list.to_string())?;
     ensure!(
@@ -222,14 +226,17 @@ spec:
     }
     for name in ["built", "pulled"] {
         eventually(&format!("pod {name} prints its greeting"), TIMEOUT, || {
-            let printed = kubectl.ok(&["logs", name])?;
-            ensure!(printed == "Hello from a container, {}\n", "{printed:?}");
+            let output_text = kubectl.ok(&["logs", name])?;
+            ensure!(
+                output_text == "Hello from a container, {}\n",
+                "{output_text:?}"
+            );
             Ok(())
         })?;
     }
     // An image cannot be removed while a pod uses it.
-    let words = ["--restart=Never", "--command", "--", "sleep", "100000"];
-    kubectl.ok(&[&["run", "stays", "--image=hello:1"][..], &words].concat())?;
+    let fragments = ["--restart=Never", "--command", "--", "sleep", "100000"];
+    kubectl.ok(&[&["run", "stays", "--image=hello:1"][..], &fragments].concat())?;
     eventually("the pod is running", TIMEOUT, || {
         let pod = kubectl.json(&["get", "pod", "stays"])?;
         ensure!(pod["status"]["phase"] == "Running", "{}", pod["status"]);
@@ -246,15 +253,18 @@ fn check_failed_builds(fixture: &Fixture) -> Result<()> {
     let folder = fixture.write("failing/Dockerfile", failing)?;
     let error = fixture.image(&["build", "-t", "failing:1", &folder]);
     let error = format!("{:#}", error.err().context("the failing build succeeded")?);
-    for words in ["\nno such luck\n", "Dockerfile:2: RUN echo", "exit code 7"] {
-        ensure!(error.contains(words), "expected {words:?} in: {error}");
+    for fragments in ["\nno such luck\n", "Dockerfile:2: RUN echo", "exit code 7"] {
+        ensure!(
+            error.contains(fragments),
+            "expected {fragments:?} in: {error}"
+        );
     }
 
     // Interrupt one build with Ctrl-C, and kill another.
     let slow = "FROM ubuntu:18.04\nRUN echo begun; test -e /quick || sleep 1000\n";
     let folder = fixture.write("slow/Dockerfile", slow)?;
-    let printed = fixture.interrupt(&folder, Signal::SIGINT)?;
-    ensure!(printed.contains("interrupted"), "{printed}");
+    let output_text = fixture.interrupt(&folder, Signal::SIGINT)?;
+    ensure!(output_text.contains("interrupted"), "{output_text}");
     let leftovers = fixture.leftovers()?;
     ensure!(
         leftovers.is_empty(),

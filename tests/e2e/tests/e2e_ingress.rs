@@ -94,21 +94,22 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
     }
     let service = ["-n", "istio-system", "get", "service"];
     let service = new.json(&[&service[..], &["istio-ingressgateway"]].concat())?;
-    let points = &service["status"]["loadBalancer"]["ingress"];
-    let address = points[0]["ip"]
+    let ingress_points = &service["status"]["loadBalancer"]["ingress"];
+    let address = ingress_points[0]["ip"]
         .as_str()
         .context("the gateway has no address")?;
     let gateway: IpAddr = address.parse()?;
-    let expect_response = |host: &str, path: &str, status: u16, word: &str| -> Result<()> {
-        let what = format!("{host}{path} responds with {status} {word}");
-        eventually(&what, TIMEOUT, || {
-            let response = http::get(SocketAddr::new(gateway, 80), host, path, &[])?;
-            let as_wanted = response.status == status && response.body.contains(word);
-            ensure!(as_wanted, "{response:?}");
+    let expect_response =
+        |host: &str, path: &str, status: u16, expected_text: &str| -> Result<()> {
+            let description = format!("{host}{path} responds with {status} {expected_text}");
+            eventually(&description, TIMEOUT, || {
+                let response = http::get(SocketAddr::new(gateway, 80), host, path, &[])?;
+                let matches = response.status == status && response.body.contains(expected_text);
+                ensure!(matches, "{response:?}");
+                Ok(())
+            })?;
             Ok(())
-        })?;
-        Ok(())
-    };
+        };
 
     old.apply(WORKSHOP_INGRESS)?;
     expect_response("blog.example.com", "/", 200, "version blog-service")?;
@@ -168,14 +169,14 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
         .context("table has no row")?
         .split_whitespace()
         .collect();
-    let wanted = [
+    let expected = [
         "ingress-example",
         "trireme",
         "blog.example.com",
         address,
         "80",
     ];
-    ensure!(row[..5] == wanted, "{table}");
+    ensure!(row[..5] == expected, "{table}");
     check_removed_controller_ingress_is_not_served(&new, &expect_response)?;
     another_namespace_cannot_take_a_host(&new, &expect_response)?;
     xds_sends_a_key_only_with_permission(&new, cluster.scratch())?;
@@ -335,10 +336,10 @@ fn xds_sends_a_key_only_with_permission(kubectl: &Kubectl, scratch: &Path) -> Re
         ensure!(response.starts_with("HTTP/2 200"), "{output:?}");
         Ok(response.contains("PRIVATE KEY"))
     };
-    let both = |wanted: bool| {
-        eventually(&format!("xDS sends the key: {wanted}"), TIMEOUT, || {
-            ensure!(gets_key("StreamAggregatedResources", 2, 4)? == wanted);
-            ensure!(gets_key("DeltaAggregatedResources", 1, 2)? == wanted);
+    let both = |expected: bool| {
+        eventually(&format!("xDS sends the key: {expected}"), TIMEOUT, || {
+            ensure!(gets_key("StreamAggregatedResources", 2, 4)? == expected);
+            ensure!(gets_key("DeltaAggregatedResources", 1, 2)? == expected);
             Ok(())
         })
     };

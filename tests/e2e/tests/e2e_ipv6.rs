@@ -36,18 +36,18 @@ fn ipv6_only_cluster() -> Result<()> {
     let mut cluster = up("2", "fd42::/56", "fd43::/112")?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
-        workloads(&kubectl)?;
-        machines(&cluster)?;
-        addresses(&kubectl, &["fd42:"], &["fd43:"])?;
-        services(&kubectl)?;
-        streams(&kubectl)?;
-        ingress(&kubectl, 1)?;
-        mesh(&kubectl)?;
-        policies(&kubectl)?;
+        create_workloads(&kubectl)?;
+        check_machines(&cluster)?;
+        check_addresses(&kubectl, &["fd42:"], &["fd43:"])?;
+        check_services(&kubectl)?;
+        check_node_endpoints(&kubectl)?;
+        check_ingress(&kubectl, 1)?;
+        check_mesh(&kubectl)?;
+        check_policies(&kubectl)?;
         check_ipv4_is_rejected(&cluster, &kubectl)
     };
     all().with_context(|| cluster.logs())?;
-    let restarted = restart(&mut cluster, &kubectl);
+    let restarted = check_node_restart(&mut cluster, &kubectl);
     restarted.with_context(|| cluster.logs())?;
     cluster.down()
 }
@@ -77,12 +77,12 @@ fn check_dual_stack(
 ) -> Result<()> {
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
-        workloads(&kubectl)?;
-        addresses(&kubectl, &pods, &cidrs)?;
-        services(&kubectl)?;
-        ingress(&kubectl, families_of_nodes)?;
-        mesh(&kubectl)?;
-        policies(&kubectl)
+        create_workloads(&kubectl)?;
+        check_addresses(&kubectl, &pods, &cidrs)?;
+        check_services(&kubectl)?;
+        check_ingress(&kubectl, families_of_nodes)?;
+        check_mesh(&kubectl)?;
+        check_policies(&kubectl)
     };
     all().with_context(|| cluster.logs())
 }
@@ -95,7 +95,7 @@ fn apply(kubectl: &Kubectl, object: &Value) -> Result<()> {
     Ok(())
 }
 
-fn ready(kubectl: &Kubectl) -> Result<()> {
+fn wait_until_ready(kubectl: &Kubectl) -> Result<()> {
     let wait = [
         "wait",
         "--for=condition=Ready",
@@ -145,7 +145,7 @@ fn authentication(mode: &str) -> Value {
     })
 }
 
-fn workloads(kubectl: &Kubectl) -> Result<()> {
+fn create_workloads(kubectl: &Kubectl) -> Result<()> {
     eventually("the default ServiceAccount exists", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
@@ -170,7 +170,7 @@ fn workloads(kubectl: &Kubectl) -> Result<()> {
         kubectl,
         &json!({"apiVersion": "v1", "kind": "List", "items": items}),
     )?;
-    ready(kubectl)
+    wait_until_ready(kubectl)
 }
 
 /// Returns the IP addresses at a JSONPath of an object.
@@ -200,13 +200,13 @@ fn call(kubectl: &Kubectl, from: &str, target: &str, seconds: &str) -> Result<St
     busybox(kubectl, from, &["sh", "-c", &script])
 }
 
-fn expect_response(kubectl: &Kubectl, from: &str, target: &str, word: &str) -> Result<()> {
+fn expect_response(kubectl: &Kubectl, from: &str, target: &str, expected: &str) -> Result<()> {
     eventually(
-        &format!("{from} receives {word:?} from {target}"),
+        &format!("{from} receives {expected:?} from {target}"),
         TIMEOUT,
         || {
             let response = call(kubectl, from, target, "10")?;
-            ensure!(response.contains(word), "{response}");
+            ensure!(response.contains(expected), "{response}");
             Ok(())
         },
     )?;
@@ -224,24 +224,28 @@ fn expect_blocked(kubectl: &Kubectl, from: &str, target: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a request from the host gets a greeting from `who`.
-fn expect_greeting(address: SocketAddr, host: &str, who: &str) -> Result<()> {
-    eventually(&format!("{who} responds at {address}"), TIMEOUT, || {
-        let response = http::get(address, host, "/", &[])?;
-        ensure!(
-            response.body.contains(&format!("{GREETING} {who}")),
-            "{response:?}"
-        );
-        Ok(())
-    })?;
+/// Waits until a request from the host gets a greeting from the pod `pod_name`.
+fn expect_greeting(address: SocketAddr, host: &str, pod_name: &str) -> Result<()> {
+    eventually(
+        &format!("{pod_name} responds at {address}"),
+        TIMEOUT,
+        || {
+            let response = http::get(address, host, "/", &[])?;
+            ensure!(
+                response.body.contains(&format!("{GREETING} {pod_name}")),
+                "{response:?}"
+            );
+            Ok(())
+        },
+    )?;
     Ok(())
 }
 
-fn at(address: IpAddr, port: u16) -> String {
+fn socket_address(address: IpAddr, port: u16) -> String {
     SocketAddr::new(address, port).to_string()
 }
 
-fn machines(cluster: &Cluster) -> Result<()> {
+fn check_machines(cluster: &Cluster) -> Result<()> {
     for name in ["server-1", "server-2", NODES[0], NODES[1]] {
         let machine = cluster.machine(name)?;
         let namespace = machine["namespace"]
@@ -250,9 +254,9 @@ fn machines(cluster: &Cluster) -> Result<()> {
         let mut command = Command::new("/bin/busybox");
         command.args(["ip", "-o", "-4", "address"]);
         let output = trireme_network::run_in(namespace.as_ref(), || command.output())??;
-        let printed = String::from_utf8(output.stdout)?;
-        let only_loopback = printed.lines().count() == 1 && printed.contains("127.0.0.1/8");
-        ensure!(only_loopback, "{name} has IPv4 addresses: {printed}");
+        let stdout = String::from_utf8(output.stdout)?;
+        let only_loopback = stdout.lines().count() == 1 && stdout.contains("127.0.0.1/8");
+        ensure!(only_loopback, "{name} has IPv4 addresses: {stdout}");
     }
     // Connect to a joined server directly, with its own kubeconfig and certificate.
     let kubeconfig = cluster.data().join("server-2/kubeconfig");
@@ -275,8 +279,8 @@ fn machines(cluster: &Cluster) -> Result<()> {
 }
 
 /// Checks that pods and Services have exactly one address per IP family, in the cluster's order.
-fn addresses(kubectl: &Kubectl, pods: &[&str], services: &[&str]) -> Result<()> {
-    let begin = |found: &[IpAddr], with: &[&str]| {
+fn check_addresses(kubectl: &Kubectl, pods: &[&str], services: &[&str]) -> Result<()> {
+    let expect_prefixes = |found: &[IpAddr], with: &[&str]| {
         let mut pairs = found.iter().zip(with);
         let fits = pairs.all(|(address, start)| address.to_string().starts_with(start));
         ensure!(
@@ -286,33 +290,33 @@ fn addresses(kubectl: &Kubectl, pods: &[&str], services: &[&str]) -> Result<()> 
         Ok(())
     };
     for name in ["web", "inner"] {
-        let own = pod_ips(kubectl, name)?;
-        begin(&own, pods)?;
-        begin(&service_ips(kubectl, name)?, services)?;
+        let own_addresses = pod_ips(kubectl, name)?;
+        expect_prefixes(&own_addresses, pods)?;
+        expect_prefixes(&service_ips(kubectl, name)?, services)?;
         let hosts = busybox(kubectl, name, &["cat", "/etc/hosts"])?;
-        let is_named = |address: &IpAddr| hosts.contains(&format!("{address}\t{name}\n"));
-        ensure!(own.iter().all(is_named), "{hosts}");
+        let is_in_hosts = |address: &IpAddr| hosts.contains(&format!("{address}\t{name}\n"));
+        ensure!(own_addresses.iter().all(is_in_hosts), "{hosts}");
     }
-    begin(&service_ips(kubectl, "kubernetes")?, &services[..1])?;
-    let printed = busybox(kubectl, "web", &["ip", "-4", "address", "show", "eth0"])?;
-    ensure!(printed.contains("inet ") == (pods.len() > 1), "{printed}");
+    expect_prefixes(&service_ips(kubectl, "kubernetes")?, &services[..1])?;
+    let stdout = busybox(kubectl, "web", &["ip", "-4", "address", "show", "eth0"])?;
+    ensure!(stdout.contains("inet ") == (pods.len() > 1), "{stdout}");
     Ok(())
 }
 
-fn services(kubectl: &Kubectl) -> Result<()> {
+fn check_services(kubectl: &Kubectl) -> Result<()> {
     // Call from a pod on the other node and from a host-network pod.
     for from in ["client", "host"] {
         expect_response(kubectl, from, "web", GREETING)?;
         for address in service_ips(kubectl, "web")? {
-            expect_response(kubectl, from, &at(address, 80), GREETING)?;
+            expect_response(kubectl, from, &socket_address(address, 80), GREETING)?;
         }
     }
     expect_response(kubectl, "web", "web", GREETING)?;
     let port = kubectl.json(&["get", "service", "web"])?["spec"]["ports"][0]["nodePort"].as_u64();
     let port = u16::try_from(port.context("Service has no node port")?)?;
     for node in NODES {
-        let own = ".status.addresses[?(@.type=='InternalIP')].address";
-        for address in addresses_at(kubectl, &["node", node], own)? {
+        let own_addresses = ".status.addresses[?(@.type=='InternalIP')].address";
+        for address in addresses_at(kubectl, &["node", node], own_addresses)? {
             expect_greeting((address, port).into(), "web", "web")?;
             if node == NODES[0] {
                 expect_greeting((address, HOST_PORT).into(), "web", "web")?;
@@ -323,9 +327,9 @@ fn services(kubectl: &Kubectl) -> Result<()> {
 }
 
 /// A child process that is killed when dropped.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.0.kill();
@@ -334,9 +338,13 @@ impl Drop for Running {
 }
 
 /// Checks requests from servers to nodes: logs, proxying, metrics and port forwarding.
-fn streams(kubectl: &Kubectl) -> Result<()> {
-    ensure!(kubectl.ok(&["logs", "web"])?.contains("listens on port"));
-    for (path, word) in [
+fn check_node_endpoints(kubectl: &Kubectl) -> Result<()> {
+    ensure!(
+        kubectl
+            .ok(&["logs", "web"])?
+            .contains("is listening on port")
+    );
+    for (path, expected) in [
         ("namespaces/default/pods/web/proxy/headers", "host: "),
         (
             "namespaces/default/services/web:http/proxy/headers",
@@ -346,13 +354,13 @@ fn streams(kubectl: &Kubectl) -> Result<()> {
         ("nodes/node-1/proxy/metrics/resource", "node_cpu_usage"),
     ] {
         let response = kubectl.ok(&["get", "--raw", &format!("/api/v1/{path}")])?;
-        ensure!(response.contains(word), "{path}: {response}");
+        ensure!(response.contains(expected), "{path}: {response}");
     }
     eventually("node metrics are available", TIMEOUT, || {
         kubectl.ok(&["top", "node"])
     })?;
     let mut command = kubectl.command(&["port-forward", "--address=127.0.0.1", "web", ":8080"]);
-    let mut forward = Running(command.stdout(Stdio::piped()).spawn()?);
+    let mut forward = ChildGuard(command.stdout(Stdio::piped()).spawn()?);
     let mut text = BufReader::new(forward.0.stdout.take().context("stdout is not piped")?);
     let mut line = String::new();
     text.read_line(&mut line)?;
@@ -365,7 +373,7 @@ fn streams(kubectl: &Kubectl) -> Result<()> {
 
 /// Checks Ingress to a pod without a sidecar, and over mTLS to one with a sidecar. The gateways reach xDS through the
 /// `kubernetes` Service.
-fn ingress(kubectl: &Kubectl, families: usize) -> Result<()> {
+fn check_ingress(kubectl: &Kubectl, families: usize) -> Result<()> {
     let rules = ["web", "inner"].map(|name| {
         let backend = json!({"service": {"name": name, "port": {"number": 80}}});
         let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
@@ -393,7 +401,7 @@ fn ingress(kubectl: &Kubectl, families: usize) -> Result<()> {
     Ok(())
 }
 
-fn mesh(kubectl: &Kubectl) -> Result<()> {
+fn check_mesh(kubectl: &Kubectl) -> Result<()> {
     let identity = "spiffe://cluster.local/ns/default/sa/default";
     expect_response(kubectl, "member", "inner/headers", identity)?;
     // A pod that calls itself through its Service passes its own sidecar like any other client.
@@ -404,38 +412,38 @@ fn mesh(kubectl: &Kubectl) -> Result<()> {
             expect_response(
                 kubectl,
                 "member",
-                &format!("{}/headers", at(address, port)),
+                &format!("{}/headers", socket_address(address, port)),
                 identity,
             )?;
         }
     }
-    let own = pod_ips(kubectl, "inner")?;
-    for address in &own {
-        expect_blocked(kubectl, "client", &at(*address, 8080))?;
+    let own_addresses = pod_ips(kubectl, "inner")?;
+    for address in &own_addresses {
+        expect_blocked(kubectl, "client", &socket_address(*address, 8080))?;
     }
     // Switching to PERMISSIVE shows that the sidecar blocked the client, and that it intercepts every address.
     apply(kubectl, &authentication("PERMISSIVE"))?;
-    for address in own {
+    for address in own_addresses {
         expect_response(
             kubectl,
             "client",
-            &format!("{}/headers", at(address, 8080)),
+            &format!("{}/headers", socket_address(address, 8080)),
             "x-request-id",
         )?;
     }
     Ok(())
 }
 
-fn policies(kubectl: &Kubectl) -> Result<()> {
-    let of = |name: &str| json!({"matchLabels": {"app": name}});
+fn check_policies(kubectl: &Kubectl) -> Result<()> {
+    let selector = |name: &str| json!({"matchLabels": {"app": name}});
     let policy = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "web"},
-        "spec": {"podSelector": of("web"), "ingress": [{"from": [{"podSelector": of("member")}]}]},
+        "spec": {"podSelector": selector("web"), "ingress": [{"from": [{"podSelector": selector("member")}]}]},
     });
     apply(kubectl, &policy)?;
     for address in pod_ips(kubectl, "web")? {
-        expect_blocked(kubectl, "client", &at(address, 8080))?;
-        expect_response(kubectl, "member", &at(address, 8080), GREETING)?;
+        expect_blocked(kubectl, "client", &socket_address(address, 8080))?;
+        expect_response(kubectl, "member", &socket_address(address, 8080), GREETING)?;
     }
     Ok(())
 }
@@ -480,7 +488,7 @@ fn check_ipv4_is_rejected(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
 }
 
 /// Checks that a restarted node adopts its pods and does not reassign their addresses.
-fn restart(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
+fn check_node_restart(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let before = pod_ips(kubectl, "web")?;
     let node = Pid::from_raw(cluster.pid_of(NODES[0])?);
     kill(node, Signal::SIGKILL)?;
@@ -490,13 +498,13 @@ fn restart(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     })?;
     cluster.start(&["--no-sample"])?;
     apply(kubectl, &pod("late", NODES[0], false))?;
-    ready(kubectl)?;
+    wait_until_ready(kubectl)?;
     ensure!(pod_ips(kubectl, "web")? == before);
     for (name, address) in [("web", before), ("late", pod_ips(kubectl, "late")?)] {
         expect_response(
             kubectl,
             "member",
-            &at(address[0], 8080),
+            &socket_address(address[0], 8080),
             &format!("{GREETING} {name}"),
         )?;
     }

@@ -24,10 +24,17 @@ fn histories_are_consistent_under_server_faults() -> Result<()> {
         let fault = fault::ALL.iter().find(|fault| fault.name == name);
         let fault = fault.context("unknown fault")?;
         let workloads = workload::all();
-        let never = Interrupted::default();
-        let round = round::with_fault(&runtime, &machines, fault, workloads, SEED, &never)
-            .with_context(|| machines.cluster.logs())?
-            .context("the fault was skipped, but has no prerequisites")?;
+        let not_interrupted = Interrupted::default();
+        let round = round::with_fault(
+            &runtime,
+            &machines,
+            fault,
+            workloads,
+            SEED,
+            &not_interrupted,
+        )
+        .with_context(|| machines.cluster.logs())?
+        .context("the fault was skipped, but has no prerequisites")?;
         for result in round.tried {
             let line = format!("{name:<14} {:<10} {}", result.workload, result.verdict);
             println!("{line}");

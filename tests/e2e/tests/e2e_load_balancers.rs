@@ -15,7 +15,8 @@ use trireme_network::{run_in, segment, topology};
 
 /// Timeout for any change to take effect.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Failover deadline. The node's own tests measure less than a second, but other clusters share the host here.
+/// Deadline for address failover. The node agent's own tests measure less than a second, but this test shares the host
+/// with other clusters.
 const FAILOVER_DEADLINE: Duration = Duration::from_secs(3);
 /// Timeout of one connection attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -38,7 +39,9 @@ fn pool(first: Ipv4Addr, last: Ipv4Addr) -> Result<String> {
         .split_once("```")
         .context("the YAML example is not terminated")?
         .0;
-    let (before, range) = example.split_once('[').context("addresses")?;
+    let (before, range) = example
+        .split_once('[')
+        .context("the YAML example has no address list")?;
     let after = range
         .split_once(']')
         .context("the address list is not terminated")?
@@ -79,11 +82,9 @@ spec:
 fn address(kubectl: &Kubectl, name: &str) -> Result<Ipv4Addr> {
     let check = || -> Result<Ipv4Addr> {
         let service = kubectl.json(&["get", "service", name])?;
-        let given = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
-        let given = given
-            .as_str()
-            .with_context(|| service["status"].to_string())?;
-        Ok(given.parse()?)
+        let ip = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
+        let ip = ip.as_str().with_context(|| service["status"].to_string())?;
+        Ok(ip.parse()?)
     };
     Ok(eventually(&format!("{name} has an address"), TIMEOUT, check)?.0)
 }
@@ -148,24 +149,24 @@ fn set_link(cluster: &Cluster, machine: &str, state: &str) -> Result<()> {
 #[test]
 fn load_balancer_addresses_survive_node_failure() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--no-sample"])?;
-    let result = all(&cluster);
+    let result = check_all(&cluster);
     result.with_context(|| cluster.logs())?;
     cluster.down()
 }
 
-fn all(cluster: &Cluster) -> Result<()> {
+fn check_all(cluster: &Cluster) -> Result<()> {
     let kubectl = cluster.kubectl("1.37")?;
     let gateway: Ipv4Addr = text(&cluster.state()?, "gateway")?.parse()?;
     let [a, b, c, _] = gateway.octets();
-    let of = |last: u8| Ipv4Addr::new(a, b, c, last);
+    let subnet_address = |last: u8| Ipv4Addr::new(a, b, c, last);
 
     // The ingress gateway occupies port 80 on the nodes.
     kubectl.apply(&service("web", ""))?;
     let error = event_message(&kubectl, "web", "SyncLoadBalancerFailed")?;
     ensure!(error.contains("port 80/TCP"), "{error}");
-    kubectl.apply(&pool(of(200), of(209))?)?;
+    kubectl.apply(&pool(subnet_address(200), subnet_address(209))?)?;
     let web = address(&kubectl, "web")?;
-    ensure!(web == of(200), "{web}");
+    ensure!(web == subnet_address(200), "{web}");
 
     // Run the pod on the node that does not announce the address.
     let announced = event_message(&kubectl, "web", "nodeAssigned")?;
@@ -190,7 +191,7 @@ fn all(cluster: &Cluster) -> Result<()> {
     check_loopback_host_port(cluster, second)?;
     check_added_service_cidr(cluster, &kubectl, first)?;
     failover(cluster, first, port, web)?;
-    check_local_policy_and_address_conflict(cluster, &kubectl, second, &of)
+    check_local_policy_and_address_conflict(cluster, &kubectl, second, &subnet_address)
 }
 
 /// Checks that addresses from a ServiceCIDR added at runtime are served, and have IPAddress objects while a Service
@@ -220,14 +221,14 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
     let far = SocketAddr::from(([10, 44, 0, 7], 80));
     let response = run_in(&namespace, || http::get(far, "web", "/", &[]))??;
     ensure!(response.body.contains("version web"), "{response:?}");
-    let shown = |wanted: bool| {
+    let wait_for_ip_address = |expected: bool| {
         eventually("IPAddress objects match the Services", TIMEOUT, || {
             let all = kubectl.ok(&["get", "ipaddresses"])?;
-            ensure!(all.contains("services/default/far") == wanted, "{all}");
+            ensure!(all.contains("services/default/far") == expected, "{all}");
             Ok(())
         })
     };
-    shown(true)?;
+    wait_for_ip_address(true)?;
     kubectl.ok(&[
         "wait",
         "--for=condition=Ready",
@@ -235,16 +236,16 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
         "servicecidr/kubernetes",
     ])?;
     kubectl.ok(&["delete", "service", "far"])?;
-    shown(false)?;
+    wait_for_ip_address(false)?;
     Ok(())
 }
 
 /// Checks that a host port is reachable on the node's loopback address.
 fn check_loopback_host_port(cluster: &Cluster, node: &str) -> Result<()> {
     let namespace = PathBuf::from(text(&cluster.machine(node)?, "namespace")?);
-    let own = SocketAddr::from((Ipv4Addr::LOCALHOST, 8099));
+    let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 8099));
     eventually("the host port is reachable at 127.0.0.1", TIMEOUT, || {
-        let response = run_in(&namespace, || http::get(own, "web", "/", &[]))??;
+        let response = run_in(&namespace, || http::get(loopback, "web", "/", &[]))??;
         ensure!(response.body.contains("version web"), "{response:?}");
         Ok(())
     })?;
@@ -259,10 +260,10 @@ fn failover(cluster: &Cluster, first: &str, port: SocketAddr, web: Ipv4Addr) -> 
     while TcpStream::connect_timeout(&port, ATTEMPT_TIMEOUT).is_err() {
         ensure!(lost.elapsed() < TIMEOUT, "no node took over {web}");
     }
-    let took = lost.elapsed();
-    println!("address failover took {took:?}");
-    ensure!(took < FAILOVER_DEADLINE, "{took:?}");
-    // Both nodes announce the address briefly, and then only the first one.
+    let elapsed = lost.elapsed();
+    println!("address failover took {elapsed:?}");
+    ensure!(elapsed < FAILOVER_DEADLINE, "{elapsed:?}");
+    // After the link returns, both nodes announce the address briefly, and then only the first one does.
     set_link(cluster, first, "up")?;
     eventually("only the first node announces the address", TIMEOUT, || {
         let now = owners(web)?;
@@ -281,7 +282,7 @@ fn check_local_policy_and_address_conflict(
     cluster: &Cluster,
     kubectl: &Kubectl,
     node: &str,
-    of: &dyn Fn(u8) -> Ipv4Addr,
+    subnet_address: &dyn Fn(u8) -> Ipv4Addr,
 ) -> Result<()> {
     kubectl.apply(&service("local", ", externalTrafficPolicy: Local"))?;
     kubectl.apply(&pod("local", node, ""))?;
@@ -298,17 +299,17 @@ fn check_local_policy_and_address_conflict(
     let state = cluster.state()?;
     let namespace = cluster.scratch().join("stranger");
     topology::create_namespace(&namespace)?;
-    let taken: trireme_network::Cidr = format!("{}/24", of(205)).parse()?;
+    let conflicting_cidr: trireme_network::Cidr = format!("{}/24", subnet_address(205)).parse()?;
     let link = format!("{}x", text(&state, "id")?);
     let bridge = text(&state, "bridge")?;
-    let result = topology::connect(&bridge, &namespace, &link, "eth0", taken, None)
+    let result = topology::connect(&bridge, &namespace, &link, "eth0", conflicting_cidr, None)
         .map_err(anyhow::Error::from)
         .and_then(|()| {
-            let requested_ip = format!(", loadBalancerIP: {}", of(205));
+            let requested_ip = format!(", loadBalancerIP: {}", subnet_address(205));
             kubectl.apply(&service("strange", &requested_ip))?;
             let message = event_message(kubectl, "strange", "AddressConflict")?;
             ensure!(message.contains("in use by another host"), "{message}");
-            let owners = owners(of(205))?;
+            let owners = owners(subnet_address(205))?;
             ensure!(owners.len() == 1, "{owners:?}");
             Ok(())
         });

@@ -1,8 +1,9 @@
-//! Generates the tables of `docs/reference/metrics.md` from the metrics endpoints of a running cluster, and tests that the
-//! page is current.
+//! Generates the tables of `docs/reference/metrics.md` from the metrics endpoints of a running cluster, and tests that
+//! the page is current.
 //!
-//! To update the page, run this test with `TRIREME_RECORD=1`. A description comes from the metric's `HELP` line. The proxy
-//! writes no `HELP` lines, like Envoy, so its descriptions are written in the page and kept when it is regenerated.
+//! To update the page, run this test with `TRIREME_RECORD=1`. A description comes from the metric's `HELP` line. Like
+//! Envoy, the proxy exports no `HELP` lines, so the descriptions of its metrics are written by hand in the page and
+//! kept when it is regenerated.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +16,7 @@ use e2e::eventually;
 const PAGE: &str = "../../docs/reference/metrics.md";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A gateway exports cluster statistics only for the backends that its routes refer to.
+/// An Ingress is needed because a gateway exports cluster statistics only for the backends that its routes refer to.
 const INGRESS: &str = "
 apiVersion: networking.k8s.io/v1
 kind: Ingress

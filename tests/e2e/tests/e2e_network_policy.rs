@@ -29,11 +29,11 @@ fn network_policies_control_reachability() -> Result<()> {
     let mirrors = mirrors.to_str().context("path is not valid UTF-8")?;
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--registries", mirrors])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
-    all(&kubectl, &image).with_context(|| cluster.logs())?;
+    check_all(&kubectl, &image).with_context(|| cluster.logs())?;
     cluster.down()
 }
 
-fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_all(kubectl: &Kubectl, image: &str) -> Result<()> {
     let nodes = kubectl.json(&["get", "nodes"])?;
     let node = |number: usize| nodes["items"][number]["metadata"]["name"].as_str();
     let (first, second) = (
@@ -83,7 +83,8 @@ metadata: {name: friends, labels: {team: friends}}
     kubectl.ok(&[&ready[..], &["--timeout=60s"]].concat())?;
     let address_of = |pod: &str| kubectl.ok(&["get", "pod", pod, "-o", "jsonpath={.status.podIP}"]);
     let web = address_of("web")?;
-    let reach = |what: &str, expected: &[(&str, u16)]| reach(kubectl, &web, what, expected);
+    let reach =
+        |description: &str, expected: &[(&str, u16)]| reach(kubectl, &web, description, expected);
     let all_pairs: Vec<(&str, u16)> = CALLERS
         .iter()
         .flat_map(|(caller, _)| PORTS.map(|port| (*caller, port)))
@@ -157,7 +158,7 @@ spec: {spec}
 }
 
 /// Waits until exactly the given clients and ports get a response from `web`.
-fn reach(kubectl: &Kubectl, web: &str, what: &str, expected: &[(&str, u16)]) -> Result<()> {
+fn reach(kubectl: &Kubectl, web: &str, description: &str, expected: &[(&str, u16)]) -> Result<()> {
     let expected: BTreeSet<(&str, u16)> = expected.iter().copied().collect();
     let ports = PORTS.map(|port| port.to_string()).join(" ");
     let probe = format!(
@@ -167,8 +168,8 @@ fn reach(kubectl: &Kubectl, web: &str, what: &str, expected: &[(&str, u16)]) -> 
     );
     let probe = |(caller, namespace): (&'static str, &str)| -> Result<Vec<(&'static str, u16)>> {
         let exec = ["exec", "-n", namespace, caller, "--", "sh", "-c", &probe];
-        let printed = kubectl.ok(&exec)?;
-        let ports = printed.split_whitespace().map(str::parse);
+        let stdout = kubectl.ok(&exec)?;
+        let ports = stdout.split_whitespace().map(str::parse);
         ports.map(|port| Ok((caller, port?))).collect()
     };
     let check = || -> Result<()> {
@@ -184,7 +185,7 @@ fn reach(kubectl: &Kubectl, web: &str, what: &str, expected: &[(&str, u16)]) -> 
         );
         Ok(())
     };
-    let (_, took) = eventually(what, TIMEOUT, check)?;
-    eprintln!("{what}: {} ms", took.as_millis());
+    let (_, elapsed) = eventually(description, TIMEOUT, check)?;
+    eprintln!("{description}: {} ms", elapsed.as_millis());
     Ok(())
 }

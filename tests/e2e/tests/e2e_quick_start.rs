@@ -1,4 +1,4 @@
-//! The quick start, run on one cluster with two kubectl versions that are seventeen releases apart.
+//! Runs the quick start on one cluster with kubectl 1.20 and kubectl 1.37.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
@@ -35,28 +35,28 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         "expected two Ready nodes: {nodes}"
     );
     kubectl.ok(&["create", "namespace", namespace])?;
-    let n = |arguments: &[&str]| -> Result<String> {
+    let in_namespace = |arguments: &[&str]| -> Result<String> {
         let mut all = vec!["-n", namespace];
         all.extend(arguments);
         kubectl.ok(&all)
     };
     // Pods are admitted to a namespace only after its default ServiceAccount exists.
     eventually("the default ServiceAccount exists", ROLLOUT_TIMEOUT, || {
-        n(&["get", "serviceaccount", "default"])
+        in_namespace(&["get", "serviceaccount", "default"])
     })?;
 
-    n(&["create", "deployment", "web", "--image=trireme.local/hello"])?;
+    in_namespace(&["create", "deployment", "web", "--image=trireme.local/hello"])?;
     wait_for_rollout(kubectl, namespace, "web")?;
-    n(&[
+    in_namespace(&[
         "expose",
         "deployment",
         "web",
         "--port=80",
         "--target-port=8080",
     ])?;
-    n(&["scale", "deployment", "web", "--replicas=4"])?;
+    in_namespace(&["scale", "deployment", "web", "--replicas=4"])?;
     wait_for_rollout(kubectl, namespace, "web")?;
-    let pods = n(&["get", "pods", "-o", "wide", "-l", "app=web"])?;
+    let pods = in_namespace(&["get", "pods", "-o", "wide", "-l", "app=web"])?;
     ensure!(
         pods.matches("1/1").count() == 4,
         "expected four ready pods: {pods}"
@@ -67,20 +67,20 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     );
 
     // Perform a rolling update and roll it back.
-    n(&["set", "env", "deployment/web", "VERSION=v2"])?;
+    in_namespace(&["set", "env", "deployment/web", "VERSION=v2"])?;
     wait_for_rollout(kubectl, namespace, "web")?;
     wait_for_version(kubectl, namespace, "v2")?;
-    n(&["rollout", "undo", "deployment/web"])?;
+    in_namespace(&["rollout", "undo", "deployment/web"])?;
     wait_for_rollout(kubectl, namespace, "web")?;
     wait_for_version(kubectl, namespace, "v1")?;
-    n(&[
+    in_namespace(&[
         "set",
         "image",
         "deployment/web",
         "hello=trireme.local/hello:latest",
     ])?;
     wait_for_rollout(kubectl, namespace, "web")?;
-    let described = n(&["describe", "deployment", "web"])?;
+    let described = in_namespace(&["describe", "deployment", "web"])?;
     for expected in [
         "4 desired",
         "RollingUpdate",
@@ -93,7 +93,7 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         );
     }
     let pod = first_pod(kubectl, namespace)?;
-    let described = n(&["describe", "pod", &pod])?;
+    let described = in_namespace(&["describe", "pod", &pod])?;
     for expected in [
         "Scheduled",
         "Pulled",
@@ -113,14 +113,14 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     check_proxy_subresource(kubectl, namespace, &pod)?;
     apply_directory(kubectl, namespace)?;
 
-    n(&["delete", "deployment", "web"])?;
-    n(&["delete", "service", "web"])?;
+    in_namespace(&["delete", "deployment", "web"])?;
+    in_namespace(&["delete", "service", "web"])?;
     eventually("the pods are deleted", ROLLOUT_TIMEOUT, || {
-        let pods = n(&["get", "pods", "-l", "app=web", "-o", "name"])?;
+        let pods = in_namespace(&["get", "pods", "-l", "app=web", "-o", "name"])?;
         ensure!(pods.is_empty(), "remaining pods: {pods}");
         Ok(())
     })?;
-    n(&["delete", "namespace", namespace])?;
+    in_namespace(&["delete", "namespace", namespace])?;
     Ok(())
 }
 
@@ -180,8 +180,8 @@ fn check_proxy_subresource(kubectl: &Kubectl, namespace: &str, pod: &str) -> Res
         let path = format!("/api/v1/namespaces/{namespace}/{target}/proxy/marker");
         // `--raw` requests JSON, and the API server forwards that `Accept` header.
         let response: serde_json::Value = serde_json::from_str(&raw(path)?)?;
-        let by = response["pod"].as_str().unwrap_or_default();
-        ensure!(by.starts_with("web-"), "{target}: {response}");
+        let responder = response["pod"].as_str().unwrap_or_default();
+        ensure!(responder.starts_with("web-"), "{target}: {response}");
     }
     let closed = raw(format!(
         "/api/v1/namespaces/{namespace}/pods/{pod}:81/proxy/"
@@ -221,9 +221,9 @@ fn get_via_port_forward(
         .spawn()?;
     let result = (|| {
         // Keep the pipe open to the end, because kubectl keeps writing and would exit if it were closed.
-        let mut printed = BufReader::new(child.stdout.take().context("piped")?);
+        let mut stdout = BufReader::new(child.stdout.take().context("kubectl has no stdout pipe")?);
         let mut line = String::new();
-        printed.read_line(&mut line)?;
+        stdout.read_line(&mut line)?;
         let port: u16 = line
             .split("127.0.0.1:")
             .nth(1)
@@ -255,7 +255,7 @@ fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
-    let stdout = child.stdout.take().context("piped")?;
+    let stdout = child.stdout.take().context("kubectl has no stdout pipe")?;
     let reader = std::thread::spawn(move || {
         let mut lines = BufReader::new(stdout).lines();
         lines.find(|line| {
@@ -267,7 +267,7 @@ fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
     let requested = eventually("a request is served", ROLLOUT_TIMEOUT, || {
         get_via_port_forward(kubectl, namespace, &target, ":8080", "/marker-of-the-tour")
     });
-    let seen = requested.and_then(|_| {
+    let logged = requested.and_then(|_| {
         eventually("logs -f shows the request", ROLLOUT_TIMEOUT, || {
             ensure!(reader.is_finished(), "the request is not in the log yet");
             Ok(())
@@ -275,7 +275,7 @@ fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
     });
     child.kill()?;
     child.wait()?;
-    seen?;
+    logged?;
     let found = reader
         .join()
         .map_err(|_| anyhow::anyhow!("the reader panicked"))?;

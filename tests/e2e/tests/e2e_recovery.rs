@@ -76,8 +76,8 @@ fn check_address_change(cluster: &Cluster, name: &str) -> Result<()> {
         ensure!(output.status.success(), "ip {arguments:?}: {output:?}");
         Ok(String::from_utf8(output.stdout)?)
     };
-    let shown = ip(&["-o", "-4", "addr", "show", "to", old])?;
-    let interface = shown
+    let addresses = ip(&["-o", "-4", "addr", "show", "to", old])?;
+    let interface = addresses
         .split_whitespace()
         .nth(1)
         .context("no interface has the address")?;
@@ -95,14 +95,14 @@ fn check_address_change(cluster: &Cluster, name: &str) -> Result<()> {
             TIMEOUT,
             || {
                 let servers = cluster.status()?["servers"].clone();
-                let all = servers.as_array().context("servers")?;
-                let own = all.iter().find(|server| server["name"] == name);
-                let own = own.with_context(|| servers.to_string())?;
-                let is_there = own["address"]
+                let all = servers.as_array().context("status lists no servers")?;
+                let member = all.iter().find(|server| server["name"] == name);
+                let member = member.with_context(|| servers.to_string())?;
+                let has_address = member["address"]
                     .as_str()
                     .is_some_and(|it| it.starts_with(address));
                 ensure!(
-                    all.len() == 3 && is_there && own["healthy"] == true,
+                    all.len() == 3 && has_address && member["healthy"] == true,
                     "{servers}"
                 );
                 Ok(())
@@ -131,13 +131,14 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
 
     // Test a manual backup and the scheduled backups.
     let file = cluster.scratch().join("by-hand.backup");
-    let by_hand = text(&file)?;
+    let manual_backup = text(&file)?;
     let data_flag = ["--data", text(&data)?];
-    let saved = run_ok(&[&["backup", "save", by_hand][..], &data_flag].concat())?;
+    let saved = run_ok(&[&["backup", "save", manual_backup][..], &data_flag].concat())?;
     ensure!(saved.contains("revision"), "{saved}");
-    ensure!(run_ok(&["backup", "verify", by_hand])?.contains("is valid"));
-    let taken = run_expecting_failure(&[&["backup", "save", by_hand][..], &data_flag].concat())?;
-    ensure!(taken.contains("exists"), "{taken}");
+    ensure!(run_ok(&["backup", "verify", manual_backup])?.contains("is valid"));
+    let exists_error =
+        run_expecting_failure(&[&["backup", "save", manual_backup][..], &data_flag].concat())?;
+    ensure!(exists_error.contains("exists"), "{exists_error}");
     eventually("each server writes a backup", TIMEOUT, || {
         let created = scheduled_backups(&backups)?;
         ensure!(created.len() == 3, "{created:?}");
@@ -146,10 +147,10 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
         }
         Ok(())
     })?;
-    let cut = cluster.scratch().join("cut");
+    let truncated = cluster.scratch().join("cut");
     let bytes = std::fs::read(&file)?;
-    std::fs::write(&cut, &bytes[..bytes.len() / 2])?;
-    let stderr = run_expecting_failure(&["backup", "verify", text(&cut)?])?;
+    std::fs::write(&truncated, &bytes[..bytes.len() / 2])?;
+    let stderr = run_expecting_failure(&["backup", "verify", text(&truncated)?])?;
     ensure!(stderr.contains("truncated"), "{stderr}");
 
     check_address_change(&cluster, "server-3")?;
@@ -176,7 +177,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     cluster.start(&size)?;
     wait_for_config_map(&kubectl, "kept")?;
     let servers = cluster.status()?["servers"].clone();
-    let healthy = servers.as_array().context("servers")?;
+    let healthy = servers.as_array().context("status lists no servers")?;
     let healthy = healthy.iter().filter(|server| server["healthy"] == true);
     ensure!(healthy.count() == 3, "{servers}");
 
@@ -187,7 +188,13 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let address = cluster.machine("server-1")?["address"].clone();
     let address = address.as_str().context("machine has no address")?;
     let restore = [
-        "backup", "restore", by_hand, "--data", restored, "--name", "anew",
+        "backup",
+        "restore",
+        manual_backup,
+        "--data",
+        restored,
+        "--name",
+        "anew",
     ];
     run_ok(&[&restore[..], &["--address", address]].concat())?;
     let again = run_expecting_failure(&[&restore[..], &["--address", address]].concat())?;
@@ -245,7 +252,9 @@ fn any_file_contains(folder: &Path, text: &str) -> Result<bool> {
         let path = entry?.path();
         let found = match path.is_dir() {
             true => any_file_contains(&path, text)?,
-            false if path.is_file() => has_text(&std::fs::read(&path).unwrap_or_default(), text),
+            false if path.is_file() => {
+                contains_part_of(&std::fs::read(&path).unwrap_or_default(), text)
+            }
             false => false,
         };
         if found {
@@ -255,10 +264,10 @@ fn any_file_contains(folder: &Path, text: &str) -> Result<bool> {
     Ok(false)
 }
 
-/// Returns true if `bytes` contains part of `text`. Compression breaks up the text wherever four of its bytes occur
-/// earlier in the block, so a full match cannot be required.
-fn has_text(bytes: &[u8], text: &str) -> bool {
-    /// Long enough not to match by chance.
+/// Returns true if `bytes` contains part of `text`. A full match cannot be required, because compression replaces any
+/// four bytes that occur earlier in the block with a back-reference.
+fn contains_part_of(bytes: &[u8], text: &str) -> bool {
+    /// Length of the parts that are searched for, long enough not to match by chance.
     const PART_BYTES: usize = 12;
     let (parts, _) = text.as_bytes().as_chunks::<PART_BYTES>();
     parts
@@ -267,7 +276,7 @@ fn has_text(bytes: &[u8], text: &str) -> bool {
 }
 
 /// Returns the decompressed body of a backup, which follows its two header lines.
-fn unpacked(backup: &Path) -> Result<Vec<u8>> {
+fn decompress_backup(backup: &Path) -> Result<Vec<u8>> {
     let bytes = std::fs::read(backup)?;
     let mut ends = bytes.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
     let (end, _) = ends.nth(1).context("backup has no two-line header")?;
@@ -363,13 +372,13 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
     );
     kubectl.fails(&["get", "secret", "nothing"])?;
     eventually("the audit log records the 404", TIMEOUT, || {
-        let asked = audit_entries(cluster.scratch(), "get", "nothing")?;
-        let mut codes = asked.iter().map(|line| &line["responseStatus"]["code"]);
-        ensure!(codes.any(|code| code == 404), "{asked:?}");
+        let result = audit_entries(cluster.scratch(), "get", "nothing")?;
+        let mut codes = result.iter().map(|line| &line["responseStatus"]["code"]);
+        ensure!(codes.any(|code| code == 404), "{result:?}");
         Ok(())
     })?;
-    let asked = kubectl.run(&["get", "namespaces", "-v=8"])?;
-    let stderr = String::from_utf8_lossy(&asked.stderr);
+    let result = kubectl.run(&["get", "namespaces", "-v=8"])?;
+    let stderr = String::from_utf8_lossy(&result.stderr);
     ensure!(stderr.contains("Audit-Id"), "{stderr}");
 
     for name in ["server-1", "server-2", "server-3"] {
@@ -377,7 +386,7 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
         cluster.start_machine(name, &trireme()?, &args)?;
         eventually("all servers are healthy", TIMEOUT, || {
             let servers = cluster.status()?["servers"].clone();
-            let all = servers.as_array().context("servers")?;
+            let all = servers.as_array().context("status lists no servers")?;
             let healthy = all.iter().filter(|server| server["healthy"] == true);
             ensure!(healthy.count() == 3, "{servers}");
             Ok(())
@@ -392,7 +401,7 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
     let save = ["backup", "save", text(&bare)?, "--without-key"];
     run_ok(&[&save[..], &data_flag].concat())?;
     ensure!(
-        has_text(&unpacked(&whole)?, plain),
+        contains_part_of(&decompress_backup(&whole)?, plain),
         "the search misses the unencrypted control value in the backup"
     );
     ensure!(
@@ -411,7 +420,7 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
             "a file contains the Secret value {plain}"
         );
         ensure!(
-            !has_text(&unpacked(&whole)?, value),
+            !contains_part_of(&decompress_backup(&whole)?, value),
             "the backup contains a Secret value"
         );
     }

@@ -1,7 +1,7 @@
 //! Measures and prints the startup times and idle resource usage that the README states.
 //!
-//! The time limits are those that hold on a small, loaded host, and the targets are noted next to them. Idle server
-//! cost is limited by the target itself.
+//! The time limits are looser than the targets, so that they hold on a small, loaded host. Each target is noted next to
+//! its limit.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -17,13 +17,15 @@ const UP_LIMIT: Duration = Duration::from_secs(15);
 const MEMORY_LIMIT_BYTES: u64 = 100_000_000;
 /// Limit for the median pod startup time. The target is 300 ms.
 const POD_LIMIT: Duration = Duration::from_secs(1);
-/// Limit for idle CPU usage; the target is 2 %. On a slow host the leader uses up to 2.5 %, and that of the first
-/// release (12b4c14) a seventh more in the same run of `scripts/bench.sh release`.
+/// Limit for idle CPU usage, in percent of a core; the target is 2 %. On a slow host the leader uses up to 2.5 %. In
+/// the same run of `scripts/bench.sh release`, the leader of the first release (12b4c14) uses about 14 % more CPU than
+/// that.
 const CPU_LIMIT_PERCENT: f64 = 3.0;
 /// Measurement window, long compared with the 10 ms resolution of CPU time.
 const IDLE_WINDOW: Duration = Duration::from_secs(10);
-/// Number of windows, of which the lowest usage counts. Other load on the host only raises a server's cost (cold
-/// caches), and a server that is not idle is busy in every window.
+/// Maximum number of measurement windows; the lowest usage counts. Taking the minimum is safe: other load on the host
+/// can only raise a server's CPU usage (through cold caches), and a server that is not really idle is busy in every
+/// window.
 const IDLE_WINDOWS: usize = 6;
 
 #[test]
@@ -54,12 +56,12 @@ fn startup_and_idle_usage_are_within_budget() -> Result<()> {
         median <= POD_LIMIT,
         "median pod startup time {median:?} exceeds the limit"
     );
-    idle(&cluster)?;
+    check_idle_usage(&cluster)?;
     cluster.down()
 }
 
 /// Checks the memory and CPU usage of each idle server.
-fn idle(cluster: &Cluster) -> Result<()> {
+fn check_idle_usage(cluster: &Cluster) -> Result<()> {
     let mut servers = ["server-1", "server-2", "server-3"]
         .iter()
         .map(|name| {
@@ -142,7 +144,7 @@ impl IdleServer {
             .find_map(|line| line.strip_prefix("VmRSS:"))
             .and_then(|rest| rest.split_whitespace().next())
             .and_then(|kilobytes| kilobytes.parse().ok())
-            .context("VmRSS")?;
+            .context("the process status has no VmRSS field")?;
         Ok(kibibytes << 10)
     }
 }
@@ -174,7 +176,7 @@ async fn pod_starts(cluster: &Cluster) -> Result<Vec<Duration>> {
         loop {
             let event = watch.next().await.context("the watch closed")??;
             if let WatchEvent::Modified(pod) = event
-                && runs(&pod)
+                && is_running(&pod)
             {
                 break;
             }
@@ -187,7 +189,7 @@ async fn pod_starts(cluster: &Cluster) -> Result<Vec<Duration>> {
     Ok(times)
 }
 
-fn runs(pod: &Value) -> bool {
+fn is_running(pod: &Value) -> bool {
     pod["status"]["containerStatuses"]
         .as_array()
         .is_some_and(|all| {

@@ -70,18 +70,18 @@ spec:
 "
     );
     kubectl.apply(&pod)?;
-    let times = |wanted: usize| {
+    let wait_for_writes = |expected: usize| {
         eventually(
-            &format!("{wanted} pods have written to the volume"),
+            &format!("{expected} pods have written to the volume"),
             TIMEOUT,
             || {
                 let found = kubectl.ok(&["exec", "db-0", "--", "cat", "/data/times"])?;
-                ensure!(found.lines().count() == wanted, "found {found:?}");
+                ensure!(found.lines().count() == expected, "found {found:?}");
                 Ok(())
             },
         )
     };
-    times(1)?;
+    wait_for_writes(1)?;
     let (volume, directory) = volume_of(kubectl, "data-db-0")?;
     ensure!(
         directory.join("db/times").exists(),
@@ -106,11 +106,11 @@ spec:
 ",
     )?;
     kubectl.apply(&pod)?;
-    times(1)?;
+    wait_for_writes(1)?;
     let first = node_of(kubectl, "db-0")?;
     kubectl.ok(&["delete", "pod", "db-0"])?;
     kubectl.apply(&pod)?;
-    times(2)?;
+    wait_for_writes(2)?;
     let second = node_of(kubectl, "db-0")?;
     ensure!(first == second, "the pod moved from {first} to {second}");
     let (volume, directory) = volume_of(kubectl, "data-db-0")?;
@@ -174,8 +174,8 @@ fn volume_of(kubectl: &Kubectl, claim: &str) -> Result<(String, PathBuf)> {
 
 fn wait_for_volume_deletion(kubectl: &Kubectl, volume: &str, directory: &Path) -> Result<()> {
     eventually("the volume is deleted", TIMEOUT, || {
-        let left = kubectl.ok(&["get", "pv", volume, "--ignore-not-found", "-o", "name"])?;
-        ensure!(left.is_empty(), "{left}");
+        let remaining = kubectl.ok(&["get", "pv", volume, "--ignore-not-found", "-o", "name"])?;
+        ensure!(remaining.is_empty(), "{remaining}");
         Ok(())
     })?;
     ensure!(!directory.exists(), "{} still exists", directory.display());
@@ -220,13 +220,15 @@ fn wait_until_mounted(kubectl: &Kubectl, pod: &str) -> Result<()> {
     Ok(())
 }
 
-/// Follows docs/operations/backup-and-disaster-recovery.md with three claims: one intact, one whose directory is lost, and one newer than the backup.
+/// Follows `docs/operations/backup-and-disaster-recovery.md` with three claims: one intact, one whose directory is
+/// lost, and one newer than the backup.
 #[test]
 fn volume_data_survives_a_restore_and_is_never_recreated_empty() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
     restore_and_rejoin(&cluster).with_context(|| cluster.logs())?;
 
-    // `down` on a copy deletes the copy, and `down` keeps files that it did not create.
+    // `trireme down` on a copy of `up.json` must delete only the copy's directory. On the real directory, it must keep
+    // files that it did not create.
     let (data, copy) = (cluster.data(), cluster.scratch().join("copy"));
     std::fs::create_dir(&copy)?;
     std::fs::copy(data.join("up.json"), copy.join("up.json"))?;

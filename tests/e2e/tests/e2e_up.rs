@@ -79,10 +79,10 @@ fn down_stops_cluster_whose_files_were_deleted() -> Result<()> {
     Command::new("rm").arg("-rf").arg(&data).output()?;
     ensure!(!data.join("up.json").exists());
     let elsewhere = run(&["down"], &data.with_extension("other"))?;
-    let named = format!("a cluster is running in {}", data.display());
-    ensure!(text(&elsewhere).contains(&named), "{}", text(&elsewhere));
-    let ended = run(&["down"], &data)?;
-    ensure!(ended.status.success(), "{}", text(&ended));
+    let expected = format!("a cluster is running in {}", data.display());
+    ensure!(text(&elsewhere).contains(&expected), "{}", text(&elsewhere));
+    let down = run(&["down"], &data)?;
+    ensure!(down.status.success(), "{}", text(&down));
     let found = host_resources(&id)?;
     ensure!(found.is_empty(), "left behind: {found:?}");
     for machine in state["machines"].as_array().into_iter().flatten() {
@@ -117,14 +117,14 @@ fn cluster_id_is_exclusive() -> Result<()> {
     }
     std::fs::write(old.join("up.json"), state.to_string())?;
     let rejected = run(&["up"], &old)?;
-    let named = format!("which the cluster in {} has", cluster.data().display());
-    ensure!(text(&rejected).contains(&named), "{}", text(&rejected));
-    let there = host_resources(&id)?;
-    let ended = run(&["down"], &old)?;
-    ensure!(ended.status.success() && !old.exists(), "{}", text(&ended));
+    let expected = format!("which the cluster in {} has", cluster.data().display());
+    ensure!(text(&rejected).contains(&expected), "{}", text(&rejected));
+    let resources = host_resources(&id)?;
+    let down = run(&["down"], &old)?;
+    ensure!(down.status.success() && !old.exists(), "{}", text(&down));
     ensure!(
-        host_resources(&id)? == there,
-        "only {:?} remain of {there:?}",
+        host_resources(&id)? == resources,
+        "only {:?} remain of {resources:?}",
         host_resources(&id)?
     );
     let node = &cluster.status()?["nodes"][0];
@@ -132,8 +132,8 @@ fn cluster_id_is_exclusive() -> Result<()> {
 
     // A cluster that is being removed keeps its ID, even after its bridge is deleted.
     let bridge = state["bridge"].as_str().context("up.json has no bridge")?;
-    let gone = Command::new("ip").args(["link", "del", bridge]).status()?;
-    ensure!(gone.success());
+    let deleted = Command::new("ip").args(["link", "del", bridge]).status()?;
+    ensure!(deleted.success());
     let next = Cluster::up(&["--servers", "1", "--nodes", "0", "--no-sample"])?;
     ensure!(
         next.state()?["id"] != id.as_str(),
@@ -219,7 +219,7 @@ fn up_survives_closed_stdout_and_restarts_with_same_flags() -> Result<()> {
     // `KUBECONFIG` is honoured. With a copy outside the data directory, the status omits local process details.
     let copy = data.with_extension("kubeconfig");
     std::fs::copy(data.join("kubeconfig"), &copy)?;
-    for (path, is_here) in [(data.join("kubeconfig"), true), (copy, false)] {
+    for (path, is_local) in [(data.join("kubeconfig"), true), (copy, false)] {
         let output = Command::new(trireme()?)
             .args(["status", "--output", "json"])
             .env("KUBECONFIG", path)
@@ -227,7 +227,7 @@ fn up_survives_closed_stdout_and_restarts_with_same_flags() -> Result<()> {
         let status: serde_json::Value = serde_json::from_slice(&output.stdout)?;
         let server = &status["servers"][0];
         ensure!(server["name"] == "server-1", "{status}");
-        ensure!(server["memory_bytes"].is_number() == is_here, "{status}");
+        ensure!(server["memory_bytes"].is_number() == is_local, "{status}");
     }
     cluster.down()
 }

@@ -100,9 +100,12 @@ spec:
     ))?;
     wait_for_job(kubectl, "each")?;
     let logs = kubectl.ok(&["logs", "-l", "job-name=each", "--tail=-1"])?;
-    let printed: BTreeSet<&str> = logs.lines().collect();
+    let output_text: BTreeSet<&str> = logs.lines().collect();
     let all = ["0 of each-0", "1 of each-1", "2 of each-2", "3 of each-3"];
-    ensure!(printed == all.into(), "expected each index once: {logs}");
+    ensure!(
+        output_text == all.into(),
+        "expected each index once: {logs}"
+    );
     let table = kubectl.ok(&["get", "job", "each", "--no-headers"])?;
     ensure!(
         table.contains("Complete") && table.contains("4/4"),
@@ -335,18 +338,19 @@ spec: {{containers: [{{name: main, image: {image}, resources: {{requests: {{cpu:
     let file = cluster.scratch().join("huge.yaml");
     std::fs::write(&file, &huge)?;
     let file = file.to_str().context("path is not valid UTF-8")?;
-    let reason = "Insufficient cpu: wants 1000, free ";
-    let printed = explain(&["--what-if", file])?;
+    let reason = "Insufficient cpu: requested 1000, free ";
+    let output_text = explain(&["--what-if", file])?;
     ensure!(
-        printed.contains("Pod default/huge: 1 pod without a node") && printed.contains(reason),
-        "{printed}"
+        output_text.contains("Pod default/huge: 1 pod without a node")
+            && output_text.contains(reason),
+        "{output_text}"
     );
     kubectl.fails(&["get", "pod", "huge"])?;
     kubectl.apply(&huge)?;
-    let printed = explain(&["pod/huge"])?;
+    let output_text = explain(&["pod/huge"])?;
     ensure!(
-        printed.contains("default/huge is pending:") && printed.contains(reason),
-        "{printed}"
+        output_text.contains("default/huge is pending:") && output_text.contains(reason),
+        "{output_text}"
     );
     kubectl.ok(&["delete", "pod", "huge"])?;
     Ok(())
@@ -393,11 +397,11 @@ spec: {schedulingPolicy: {gang: {minCount: 2}}}
         format!("{head}profiles: [{{schedulerName: packed}}]"),
     )?;
     kubectl.ok(&create)?;
-    let wait_for_phase = |wanted: &str| {
-        eventually(&format!("the group is {wanted}"), TIMEOUT, || {
+    let wait_for_phase = |expected: &str| {
+        eventually(&format!("the group is {expected}"), TIMEOUT, || {
             let args = ["get", "podgroups.scheduling.k8s.io", "pair", "--no-headers"];
             let table = kubectl.ok(&args)?;
-            ensure!(table.contains(wanted), "{table}");
+            ensure!(table.contains(expected), "{table}");
             Ok(())
         })
     };

@@ -196,9 +196,9 @@ spec:
 }
 
 /// A child process that is killed when dropped.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -251,7 +251,7 @@ impl Fixture {
         let echo = "echo.members.svc.cluster.local";
         kubectl.apply(&virtual_service("echo", echo, echo, "mesh", 25))?;
         let token = cluster.scratch().join("token");
-        let (made, _) = eventually("a token is issued", TIMEOUT, || {
+        let (issued_token, _) = eventually("a token is issued", TIMEOUT, || {
             kubectl.ok(&[
                 "-n",
                 NAMESPACE,
@@ -261,7 +261,7 @@ impl Fixture {
                 "--duration=1h",
             ])
         })?;
-        std::fs::write(&token, made.trim())?;
+        std::fs::write(&token, issued_token.trim())?;
         Ok(Self {
             node: PathBuf::from(text("namespace")?),
             cluster,
@@ -286,7 +286,7 @@ impl Fixture {
     }
 
     /// Starts a process in the node's network namespace, from which pods are reachable.
-    fn spawn(&self, program: &Path, arguments: &[&str], log: &str) -> Result<Running> {
+    fn spawn(&self, program: &Path, arguments: &[&str], log: &str) -> Result<ChildGuard> {
         let log = std::fs::File::create(self.cluster.scratch().join(log))?;
         let mut command = Command::new(program);
         command
@@ -295,24 +295,30 @@ impl Fixture {
             .stdout(log.try_clone()?)
             .stderr(log);
         let child = trireme_network::spawn_in_netns(&mut command, &self.node)?;
-        Ok(Running(child))
+        Ok(ChildGuard(child))
     }
 
     /// Returns the server of a connected workload and its sync state per xDS type.
     fn states(&self, workload: &str) -> Result<(String, BTreeMap<String, String>)> {
         let status: Value =
             serde_json::from_str(&self.trireme(&["mesh", "status", "-o", "json"])?)?;
-        let all = status["workloads"].as_array().context("workloads")?;
+        let all = status["workloads"]
+            .as_array()
+            .context("mesh status has no workloads")?;
         let found = all.iter().find(|one| one["name"] == workload);
         let found = found.with_context(|| format!("{workload} is not connected: {status}"))?;
-        let kinds = found["kinds"].as_array().context("kinds")?.iter();
+        let kinds = found["kinds"]
+            .as_array()
+            .context("workload status has no kinds")?
+            .iter();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let states = kinds.map(|kind| (text(&kind["service"]), text(&kind["state"])));
         Ok((text(&found["server"]), states.collect()))
     }
 
-    /// Runs Envoy as a gateway. If `lost` is not empty, Envoy's server is killed during the test.
-    fn envoy(&mut self, protocol: &str, lost: &str) -> Result<()> {
+    /// Runs Envoy as a gateway. If `failover` is not empty, the server that Envoy is connected to is killed during the
+    /// test.
+    fn envoy(&mut self, protocol: &str, failover: &str) -> Result<()> {
         let token = self.token.display().to_string();
         let admin = ADMIN_PORT.to_string();
         let bootstrap = self.trireme(&[
@@ -352,13 +358,13 @@ impl Fixture {
             let lines: Vec<&str> = text.lines().collect();
             lines[lines.len().saturating_sub(30)..].join("\n")
         };
-        let (_, took) = eventually("Envoy serves requests", TIMEOUT, || {
+        let (_, elapsed) = eventually("Envoy serves requests", TIMEOUT, || {
             self.responding_version(&[])
         })
         .with_context(log)?;
         println!(
             "envoy, {protocol}: serving after {:.2} s",
-            took.as_secs_f64()
+            elapsed.as_secs_f64()
         );
         self.check_split(0.25).with_context(log)?;
         self.check_mtls().with_context(log)?;
@@ -391,41 +397,45 @@ impl Fixture {
                 "some requests still go to v1"
             );
         }
-        if !lost.is_empty() {
+        if !failover.is_empty() {
             self.check_server_failover(&server)?;
         }
         self.kubectl
             .apply(&virtual_service("web", "web.example", "web", "gate", 25))?;
         eventually("v1 receives traffic again", TIMEOUT, || {
-            let mut some = (0..20)
+            let mut versions = (0..20)
                 .map(|_| self.responding_version(&[]))
                 .collect::<Result<Vec<_>>>()?;
-            some.sort();
-            ensure!(some[0] == "v1");
+            versions.sort();
+            ensure!(versions[0] == "v1");
             Ok(())
         })?;
         Ok(())
     }
 
-    /// Envoy calls the pod, which calls Envoy, which calls the pod. Each server side adds both identities to
-    /// `x-forwarded-client-cert`.
+    /// Checks mTLS in both directions: Envoy calls the pod, which calls Envoy, which calls the pod again. Each
+    /// receiving proxy adds the client's and its own identity to `x-forwarded-client-cert`.
     fn check_mtls(&self) -> Result<()> {
         let gateway = SocketAddr::from((self.address, GATEWAY_PORT));
-        let by = |service: &str| {
+        let call_via = |service: &str| {
             let path = format!("/call/{service}.sidecars/headers");
             http::get(gateway, "side.example", &path, &[])
         };
         let [envoy, side] = ["members/sa/default", "sidecars/sa/side"]
             .map(|it| format!("spiffe://cluster.local/ns/{it}"));
         eventually("mTLS works in both directions", TIMEOUT, || {
-            let response = by("envoy")?;
+            let response = call_via("envoy")?;
             let mut lines = response.body.lines();
             let header = lines.find_map(|it| it.strip_prefix("x-forwarded-client-cert: "));
             let hops: Vec<&str> = header.unwrap_or_default().split(',').collect();
             for (server, client) in [(&envoy, &side), (&side, &envoy)] {
-                let ends = [format!("By={server}"), format!("URI={client}")];
-                let has_identities = |hop: &&str| ends.iter().all(|end| hop.contains(end));
-                ensure!(hops.iter().any(has_identities), "{ends:?}: {response:?}");
+                let identity_fields = [format!("By={server}"), format!("URI={client}")];
+                let has_identities =
+                    |hop: &&str| identity_fields.iter().all(|end| hop.contains(end));
+                ensure!(
+                    hops.iter().any(has_identities),
+                    "{identity_fields:?}: {response:?}"
+                );
             }
             Ok(())
         })?;
@@ -433,7 +443,7 @@ impl Fixture {
             "a connection that expects another identity fails",
             TIMEOUT,
             || {
-                let response = by("impostor")?;
+                let response = call_via("impostor")?;
                 ensure!(
                     response.status == 503 && response.body.contains("connection failure"),
                     "{response:?}"
@@ -456,17 +466,18 @@ impl Fixture {
             self.responding_version(&[])
                 .context("request failed while Envoy's server was down")?;
         }
-        let (elsewhere, took) = eventually("Envoy connects to another server", TIMEOUT, || {
-            let (elsewhere, states) = self.all_synced("gate.members")?;
-            ensure!(
-                elsewhere != server,
-                "still connected to {server}: {states:?}"
-            );
-            Ok(elsewhere)
-        })?;
+        let (new_server, elapsed) =
+            eventually("Envoy connects to another server", TIMEOUT, || {
+                let (new_server, states) = self.all_synced("gate.members")?;
+                ensure!(
+                    new_server != server,
+                    "still connected to {server}: {states:?}"
+                );
+                Ok(new_server)
+            })?;
         println!(
-            "envoy: {server} killed, connected to {elsewhere} after {:.1} s",
-            took.as_secs_f64()
+            "envoy: {server} killed, connected to {new_server} after {:.1} s",
+            elapsed.as_secs_f64()
         );
         Ok(())
     }
@@ -503,11 +514,11 @@ impl Fixture {
             let version = self.responding_version(&[("end-user", "jason")])?;
             ensure!(version == "v2", "jason was routed to {version}");
         }
-        let mut second = 0;
+        let mut v2_count = 0;
         for _ in 0..SAMPLE_SIZE {
-            second += u32::from(self.responding_version(&[])? == "v2");
+            v2_count += u32::from(self.responding_version(&[])? == "v2");
         }
-        check_share(second, share)
+        check_share(v2_count, share)
     }
 
     fn grpc(&self) -> Result<()> {
@@ -571,8 +582,8 @@ impl Fixture {
             );
             Ok(serde_json::from_slice(&output.stdout)?)
         };
-        let (_, took) = eventually("gRPC calls succeed", TIMEOUT, || call(1, &[]))?;
-        println!("grpc: first response after {:.2} s", took.as_secs_f64());
+        let (_, elapsed) = eventually("gRPC calls succeed", TIMEOUT, || call(1, &[]))?;
+        println!("grpc: first response after {:.2} s", elapsed.as_secs_f64());
         let jason = call(20, &["end-user=jason"])?;
         ensure!(
             jason == BTreeMap::from([("v2".to_owned(), 20)]),
@@ -584,11 +595,11 @@ impl Fixture {
     }
 }
 
-fn check_share(second: u32, share: f64) -> Result<()> {
-    let found = f64::from(second) / f64::from(SAMPLE_SIZE);
+fn check_share(v2_count: u32, share: f64) -> Result<()> {
+    let found = f64::from(v2_count) / f64::from(SAMPLE_SIZE);
     ensure!(
         (found - share).abs() < TOLERANCE,
-        "{second} of {SAMPLE_SIZE} requests went to v2, expected a share of {share}"
+        "{v2_count} of {SAMPLE_SIZE} requests went to v2, expected a share of {share}"
     );
     Ok(())
 }

@@ -143,7 +143,7 @@ impl Fixture {
     ) -> Result<Vec<Response>> {
         self.proxy.change(resources)?;
         let begin = Instant::now();
-        let mut seen = Vec::new();
+        let mut observed = Vec::new();
         // Require several matches in a row, because round robin may alternate between an old and a new host.
         let mut in_a_row = 0;
         for number in first.. {
@@ -153,7 +153,7 @@ impl Fixture {
             } else {
                 0
             };
-            seen.push(response);
+            observed.push(response);
             if in_a_row >= CONFIRMING_RESPONSES {
                 break;
             }
@@ -163,7 +163,7 @@ impl Fixture {
                 CHANGE_TIMEOUT.as_secs()
             );
         }
-        Ok(seen)
+        Ok(observed)
     }
 
     /// Returns the upstream attempts of a request.
@@ -184,9 +184,10 @@ impl Fixture {
             // The remaining timeout of a retry varies by milliseconds, so mask it.
             if are_retries
                 && index > 0
-                && let Some(left) = request.pointer_mut("/headers/x-envoy-expected-rq-timeout-ms")
+                && let Some(remaining) =
+                    request.pointer_mut("/headers/x-envoy-expected-rq-timeout-ms")
             {
-                *left = json!("(less)");
+                *remaining = json!("(less)");
             }
             list.push(json!({ "host": attempt.host, "request": request }));
         }
@@ -194,8 +195,8 @@ impl Fixture {
     }
 
     /// Masks the parts of a request that differ between runs and between proxies.
-    fn normalize(&self, mut seen: Value) -> Value {
-        if let Some(headers) = seen["headers"].as_object_mut() {
+    fn normalize(&self, mut observed: Value) -> Value {
+        if let Some(headers) = observed["headers"].as_object_mut() {
             headers.remove("x-key");
             headers.remove("x-plan");
             if let Some(list) = headers.get_mut("x-forwarded-for") {
@@ -213,9 +214,9 @@ impl Fixture {
                 }
             }
         }
-        let text = seen.to_string();
+        let text = observed.to_string();
         let own = self.scope.listener.to_string();
-        serde_json::from_str(&text.replace(&own, "LISTENER")).unwrap_or(seen)
+        serde_json::from_str(&text.replace(&own, "LISTENER")).unwrap_or(observed)
     }
 
     pub async fn exchanges(&self, requests: &[Request]) -> Result<Observation> {
@@ -335,18 +336,18 @@ impl Fixture {
 /// Masks the `x-forwarded-for` entries that a proxy adds, and keeps those that the client sent. For a loopback client,
 /// Envoy adds the machine's own address, whereas Trireme adds the client's.
 fn mask_added_addresses(value: &Value) -> String {
-    let named = |address: &str| match address.trim() {
+    let mask = |address: &str| match address.trim() {
         "192.0.2.7" => "192.0.2.7",
         _ => "(added)",
     };
     let text = value.as_str().unwrap_or_default();
-    text.split(',').map(named).collect::<Vec<_>>().join(",")
+    text.split(',').map(mask).collect::<Vec<_>>().join(",")
 }
 
 /// Compares the two proxies' observations and returns an error that describes any difference.
 pub fn compare(case: &Case, envoy: &Observation, own: &Observation) -> Result<()> {
     let mut differences = Vec::new();
-    differ("", &envoy.exact, &own.exact, &mut differences);
+    collect_differences("", &envoy.exact, &own.exact, &mut differences);
     if !differences.is_empty() {
         let more = differences.len().saturating_sub(6);
         differences.truncate(6);
@@ -392,7 +393,7 @@ pub fn expect(case: &Case, observation: &Observation) -> Result<()> {
     Ok(())
 }
 
-fn differ(path: &str, envoy: &Value, own: &Value, found: &mut Vec<String>) {
+fn collect_differences(path: &str, envoy: &Value, own: &Value, found: &mut Vec<String>) {
     match (envoy, own) {
         (Value::Object(one), Value::Object(other)) => {
             let mut names: Vec<&String> = one.keys().chain(other.keys()).collect();
@@ -402,12 +403,12 @@ fn differ(path: &str, envoy: &Value, own: &Value, found: &mut Vec<String>) {
                 let side = |map: &serde_json::Map<String, Value>| {
                     map.get(name).cloned().unwrap_or(Value::Null)
                 };
-                differ(&format!("{path}.{name}"), &side(one), &side(other), found);
+                collect_differences(&format!("{path}.{name}"), &side(one), &side(other), found);
             }
         }
         (Value::Array(one), Value::Array(other)) if one.len() == other.len() => {
             for (index, (one, other)) in one.iter().zip(other).enumerate() {
-                differ(&format!("{path}[{index}]"), one, other, found);
+                collect_differences(&format!("{path}[{index}]"), one, other, found);
             }
         }
         _ if envoy == own => {}

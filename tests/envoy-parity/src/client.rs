@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// Timeout for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
-/// Maximum size of a head. It is well above the size at which the proxies return 431.
+/// Maximum size of a message head (start line and headers). It is well above the size at which the proxies return 431.
 const MAX_HEAD_BYTES: usize = 256 * 1024;
 
 /// A start line and headers, with names in lower case.
@@ -25,8 +25,8 @@ pub struct Head {
 
 impl Head {
     pub fn get(&self, name: &str) -> Option<&str> {
-        let mut named = self.headers.iter().filter(|(key, _)| key == name);
-        named.next().map(|(_, value)| value.as_str())
+        let mut matching = self.headers.iter().filter(|(key, _)| key == name);
+        matching.next().map(|(_, value)| value.as_str())
     }
 }
 
@@ -103,8 +103,8 @@ pub struct Response {
 
 impl Response {
     pub fn get(&self, name: &str) -> Option<&str> {
-        let mut named = self.headers.iter().filter(|(key, _)| key == name);
-        named.next().map(|(_, value)| value.as_str())
+        let mut matching = self.headers.iter().filter(|(key, _)| key == name);
+        matching.next().map(|(_, value)| value.as_str())
     }
 
     /// Returns the response as JSON, masking values that differ between runs.
@@ -139,7 +139,9 @@ pub async fn send(to: SocketAddr, request: &Request) -> Result<Response> {
 pub async fn send_bytes(to: SocketAddr, bytes: &[u8], head_only: bool) -> Result<Response> {
     let begin = Instant::now();
     let exchange = async {
-        let mut stream = TcpStream::connect(to).await.context("connecting")?;
+        let mut stream = TcpStream::connect(to)
+            .await
+            .context("failed to connect to the proxy")?;
         stream.set_nodelay(true)?;
         // Ignore errors, because the proxy may respond and close before it has read everything.
         let _ = stream.write_all(bytes).await;

@@ -39,7 +39,9 @@ pub fn encoded(bytes: impl AsRef<[u8]>) -> String {
 /// Panics if key generation fails.
 pub fn issuers() -> &'static [Issuer; 2] {
     static ISSUERS: OnceLock<[Issuer; 2]> = OnceLock::new();
-    ISSUERS.get_or_init(|| [(); 2].map(|()| Issuer::new().expect("keys")))
+    ISSUERS.get_or_init(|| {
+        [(); 2].map(|()| Issuer::new().expect("failed to generate the issuer keys"))
+    })
 }
 
 /// Returns an HS256 token signed with an arbitrary secret.
@@ -124,7 +126,7 @@ impl Issuer {
         );
         let signed = self
             .sign(algorithm, message.as_bytes())
-            .expect("sign the token");
+            .expect("failed to sign the token");
         format!("{message}.{signed}")
     }
 

@@ -7,7 +7,7 @@ const LISTENER_PORT: u16 = 8000;
 /// Port of the first scripted upstream.
 const HOST_PORT: u16 = 9001;
 /// A port with no listener.
-const DEAD_PORT: u16 = 9900;
+const UNREACHABLE_PORT: u16 = 9900;
 
 /// The resource names and addresses of one case for one proxy. Both proxies share the same upstreams, because
 /// consistent hashing depends on their addresses.
@@ -63,7 +63,7 @@ impl CaseScope {
             side,
             listener: address(block, number, LISTENER_PORT),
             hosts: ports.map(|port| address(30, number, port)).collect(),
-            unreachable: address(30, number, DEAD_PORT),
+            unreachable: address(30, number, UNREACHABLE_PORT),
             access_log,
         }
     }

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-/// Normal quantile for a false-positive rate of 1 in 10,000. With a few dozen such cases per run, one run in hundreds
-/// is affected.
+/// Normal quantile for a false-positive rate of 1 in 10,000. With a few dozen statistical cases per run, about one run
+/// in several hundred has a false failure.
 const NORMAL_QUANTILE: f64 = 3.719;
 
-/// Returns the chi-squared critical value at p = 0.0001 for `freedom` degrees of freedom, using the Wilson-Hilferty
+/// Returns the chi-squared critical value at p = 0.0001 for the given degrees of freedom, using the Wilson-Hilferty
 /// approximation (Proceedings of the National Academy of Sciences 17, 1931).
-pub fn chi_squared_limit(freedom: usize) -> f64 {
+pub fn chi_squared_limit(degrees_of_freedom: usize) -> f64 {
     #[expect(clippy::cast_precision_loss, reason = "there are only a few classes")]
-    let freedom = freedom.max(1) as f64;
-    let spread = 2.0 / (9.0 * freedom);
-    freedom * (1.0 - spread + NORMAL_QUANTILE * spread.sqrt()).powi(3)
+    let degrees_of_freedom = degrees_of_freedom.max(1) as f64;
+    let spread = 2.0 / (9.0 * degrees_of_freedom);
+    degrees_of_freedom * (1.0 - spread + NORMAL_QUANTILE * spread.sqrt()).powi(3)
 }
 
 /// Returns Pearson's statistic for two samples having the same distribution, and its degrees of freedom.
@@ -30,9 +30,9 @@ pub fn two_samples(one: &BTreeMap<String, u64>, other: &BTreeMap<String, u64>) -
             |sample: &BTreeMap<String, u64>| number(sample.get(*class).copied().unwrap_or(0));
         let (a, b) = (count(one), count(other));
         let share = (a + b) / (all_one + all_other);
-        for (seen, expected) in [(a, share * all_one), (b, share * all_other)] {
+        for (observed, expected) in [(a, share * all_one), (b, share * all_other)] {
             if expected > 0.0 {
-                statistic += (seen - expected).powi(2) / expected;
+                statistic += (observed - expected).powi(2) / expected;
             }
         }
     }
@@ -46,16 +46,16 @@ pub fn one_sample(sample: &BTreeMap<String, u64>, shares: &[(&str, f64)]) -> (f6
     let mut statistic = 0.0;
     for (class, share) in shares {
         #[expect(clippy::cast_precision_loss, reason = "counts of a few thousand")]
-        let seen = sample.get(*class).copied().unwrap_or(0) as f64;
+        let observed = sample.get(*class).copied().unwrap_or(0) as f64;
         let expected = share * all;
         if expected > 0.0 {
-            statistic += (seen - expected).powi(2) / expected;
-        } else if seen > 0.0 {
+            statistic += (observed - expected).powi(2) / expected;
+        } else if observed > 0.0 {
             statistic = f64::INFINITY;
         }
     }
-    let known = |class: &String| shares.iter().any(|(name, _)| name == class);
-    if !sample.keys().all(known) {
+    let is_expected = |class: &String| shares.iter().any(|(name, _)| name == class);
+    if !sample.keys().all(is_expected) {
         statistic = f64::INFINITY;
     }
     (statistic, shares.len().saturating_sub(1))

@@ -55,7 +55,7 @@ pub fn generate() -> Result<Identity> {
 /// Panics if key generation fails.
 pub fn identity() -> &'static Identity {
     static IDENTITY: OnceLock<Identity> = OnceLock::new();
-    IDENTITY.get_or_init(|| generate().expect("certificates"))
+    IDENTITY.get_or_init(|| generate().expect("failed to generate the test certificates"))
 }
 
 /// Returns the PEM certificate of a CA that has signed nothing in use.

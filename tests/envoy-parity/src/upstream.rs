@@ -138,10 +138,10 @@ impl Upstreams {
             at: Instant::now(),
             request,
         });
-        let own = host.to_string();
+        let host_key = host.to_string();
         let entries = || plan.split(';').filter_map(|entry| entry.split_once('='));
         let entry = entries()
-            .find(|(name, _)| *name == own)
+            .find(|(name, _)| *name == host_key)
             .or_else(|| entries().find(|(name, _)| *name == "*"));
         let Some((name, actions)) = entry else {
             return "200".to_owned();
@@ -175,7 +175,9 @@ async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str)
     let kind = parts.next().unwrap_or("200");
     let mut headers = String::new();
     for part in parts {
-        let (name, value) = part.split_once(':').context("NAME:VALUE")?;
+        let (name, value) = part
+            .split_once(':')
+            .context("an action modifier must be NAME:VALUE")?;
         if name == "after" {
             tokio::time::sleep(Duration::from_millis(value.parse()?)).await;
         } else {
@@ -198,8 +200,8 @@ async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str)
         "close" => return Ok(false),
         "hang" => {
             let mut byte = [0];
-            let gone = stream.read(&mut byte);
-            let _ = tokio::time::timeout(MAX_HANG_DURATION, gone).await;
+            let closed = stream.read(&mut byte);
+            let _ = tokio::time::timeout(MAX_HANG_DURATION, closed).await;
             return Ok(false);
         }
         "half" => {

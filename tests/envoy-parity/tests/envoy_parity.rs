@@ -136,12 +136,12 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
             .collect();
         let mut all = Resources::default();
         for (case, scope) in cases.iter().zip(&places) {
-            let own = (case.configuration)(scope);
-            all.listeners.extend(own.listeners);
-            all.clusters.extend(own.clusters);
-            all.routes.extend(own.routes);
-            all.endpoints.extend(own.endpoints);
-            all.secrets.extend(own.secrets);
+            let trireme = (case.configuration)(scope);
+            all.listeners.extend(trireme.listeners);
+            all.clusters.extend(trireme.clusters);
+            all.routes.extend(trireme.routes);
+            all.endpoints.extend(trireme.endpoints);
+            all.secrets.extend(trireme.secrets);
         }
         let proxy = Arc::new(Proxy::start(side, &all, scratch.path()).await?);
         let listeners: Vec<_> = places.iter().map(|scope| scope.listener).collect();
@@ -214,7 +214,7 @@ async fn run(case: &Case, fixtures: Vec<Fixture>) -> Result<()> {
     }
     case::expect(case, &observed[0]).context("Envoy does not meet the case's own expectations")?;
     match observed.as_slice() {
-        [envoy, own] => case::compare(case, envoy, own),
+        [envoy, trireme] => case::compare(case, envoy, trireme),
         _ => Ok(()),
     }
 }

@@ -1,15 +1,15 @@
 //! Reports tests that cannot run because a prerequisite is missing.
 //!
 //! Rust's test harness has no way to skip a test at run time, and it hides the output of a test that passes. [`skip`]
-//! therefore writes a `SKIPPED` line past the harness's capture. `scripts/test.sh` collects these lines, lists them in its
-//! summary and counts them as skipped.
+//! therefore writes a `SKIPPED` line directly to stderr, which bypasses the harness's output capture. `scripts/test.sh`
+//! collects these lines, lists them in its summary and counts them as skipped.
 
 #![forbid(unsafe_code)]
 
 use std::fmt::Display;
 use std::io::Write;
 
-/// Reports the calling test, or the part of it that `reason` names, as skipped. The caller then returns early.
+/// Reports the calling test, or the part of it that `reason` describes, as skipped. The caller must then return early.
 pub fn skip(reason: impl Display) {
     let program = std::env::args().next().unwrap_or_default();
     let line = report(&program, std::thread::current().name(), &reason.to_string());

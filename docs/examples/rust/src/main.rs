@@ -1,5 +1,6 @@
-//! Keeps a ConfigMap over gRPC, by the client of the cluster's own programs: given all servers, it goes on with another
-//! when one is lost. `docs/reference/grpc.md` says how to run it.
+//! Example gRPC client: applies, watches, lists and deletes a ConfigMap with the client library that Trireme's own
+//! components use. When configured with several servers, the client fails over between them. See
+//! `docs/reference/grpc.md` for how to run it.
 
 #![forbid(unsafe_code)]
 

@@ -31,7 +31,7 @@ impl CostEstimator<'_> {
         let mut cost = Range::none();
         let mut result: Option<Range> = None;
         for overload in &call.overloads {
-            let (own, size) = match (call.name.as_str(), costs.as_slice()) {
+            let (call_cost, size) = match (call.name.as_str(), costs.as_slice()) {
                 // Short-circuit evaluation may skip the second operand.
                 ("_&&_" | "_||_", [one, other]) => {
                     let min = one.min;
@@ -48,17 +48,17 @@ impl CostEstimator<'_> {
                     self.conditional_size(of, call),
                 ),
                 _ => {
-                    let (own, size) = self.overload(of, call, overload);
-                    (own.plus(arguments), size)
+                    let (call_cost, size) = self.overload(of, call, overload);
+                    (call_cost.plus(arguments), size)
                 }
             };
-            cost = cost.union(own);
+            cost = cost.union(call_cost);
             result = match (result, size) {
                 (Some(one), Some(other)) => Some(one.union(other)),
                 (one, other) => one.or(other),
             };
             if call.name == "_[_]" {
-                result = self.indexed(of, &call.arguments);
+                result = self.index_result_size(of, &call.arguments);
             }
             result = result.or_else(|| self.known_size(of));
         }
@@ -83,7 +83,7 @@ impl CostEstimator<'_> {
     }
 
     /// Returns the element size of an index operation, and propagates the schema if the list or map is input data.
-    fn indexed(&mut self, of: &Expression, arguments: &[Expression]) -> Option<Range> {
+    fn index_result_size(&mut self, of: &Expression, arguments: &[Expression]) -> Option<Range> {
         let within = arguments.first()?;
         let size = self.entry(within).map(|entry| entry.value);
         let shape = match self.node(within).shape.as_deref().map(|shape| &shape.kind) {
@@ -107,20 +107,21 @@ impl CostEstimator<'_> {
         let arguments = &call.arguments;
         let first = call.target.as_deref().or(arguments.first());
         let size = first.map_or(Range::ZERO, |first| self.size(first));
-        let behind = usize::from(call.target.is_none());
+        let second_index = usize::from(call.target.is_none());
         let second = arguments
-            .get(behind)
+            .get(second_index)
             .map_or(Range::ZERO, |it| self.size(it));
-        let takes = |index: usize, wanted: &Type| overload.arguments.get(index) == Some(wanted);
-        let text_second = takes(1, &Type::String);
+        let has_parameter_type =
+            |index: usize, expected: &Type| overload.arguments.get(index) == Some(expected);
+        let text_second = has_parameter_type(1, &Type::String);
         match call.name.as_str() {
             "_+_" => self.estimate_add(of, arguments, overload),
             // Values of library types are compared in constant time, regardless of the length of their source string.
             "_==_" if matches!(self.type_of(&arguments[0]), Type::Named(_)) => (Range::ONE, None),
             "_==_" | "_!=_" | "_<_" | "_<=_" | "_>_" | "_>=_" => {
                 let compared = matches!(call.name.as_str(), "_==_" | "_!=_")
-                    || takes(0, &Type::String)
-                    || takes(0, &Type::Bytes);
+                    || has_parameter_type(0, &Type::String)
+                    || has_parameter_type(0, &Type::Bytes);
                 let max = size.max.min(second.max);
                 let min = u64::from(max > 0);
                 let both = Range { min, max };
@@ -133,7 +134,7 @@ impl CostEstimator<'_> {
                     None,
                 )
             }
-            "@in" if takes(1, &Type::list(Type::Param(0))) => (second, None),
+            "@in" if has_parameter_type(1, &Type::list(Type::Param(0))) => (second, None),
             "isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf" => {
                 let cost = match first.map(|first| (first, self.type_of(first))) {
                     Some((list, Type::List(of))) if matches!(**of, Type::String | Type::Bytes) => {
@@ -150,16 +151,18 @@ impl CostEstimator<'_> {
             "cidr" | "isIP" | "isCIDR" | "quantity" | "isQuantity" | "semver" | "isSemver"
             | "format" => (size.factor(STRING_TRAVERSAL_COST), None),
             "startsWith" | "endsWith" => (second.factor(STRING_TRAVERSAL_COST), None),
-            "ip" if takes(0, &Type::String) => (size.factor(STRING_TRAVERSAL_COST), None),
+            "ip" if has_parameter_type(0, &Type::String) => {
+                (size.factor(STRING_TRAVERSAL_COST), None)
+            }
             "ip.isCanonical" => (size.factor(2.0 * STRING_TRAVERSAL_COST), None),
-            "string" if takes(0, &Type::Bytes) => {
+            "string" if has_parameter_type(0, &Type::Bytes) => {
                 let min = size.min / 4;
                 (
                     size.factor(STRING_TRAVERSAL_COST),
                     Some(Range { min, ..size }),
                 )
             }
-            "bytes" if takes(0, &Type::String) => {
+            "bytes" if has_parameter_type(0, &Type::String) => {
                 let max = size.max.saturating_mul(4);
                 (
                     size.factor(STRING_TRAVERSAL_COST),

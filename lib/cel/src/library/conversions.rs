@@ -14,8 +14,10 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
         _ => "",
     };
     let conversion_error = || {
-        let wanted = &call.name;
-        EvalError::Error(format!("type conversion error from 'string' to '{wanted}'"))
+        let target_type = &call.name;
+        EvalError::Error(format!(
+            "type conversion error from 'string' to '{target_type}'"
+        ))
     };
     let overflow = || EvalError::error("integer overflow");
     Ok(match (call.name.as_str(), value) {

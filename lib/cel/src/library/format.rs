@@ -96,10 +96,10 @@ fn clause(
     value: &Value<'_>,
     meter: &Meter,
 ) -> Result<String, EvalError> {
-    let only = |names: &str, on: &str| {
+    let type_error = |names: &str, accepted_types: &str| {
         let found = value.type_name();
         Err(EvalError::Error(format!(
-            "error during formatting: {names} clause can only be used on {on}, was given {found}"
+            "error during formatting: {names} clause can only be used on {accepted_types}, was given {found}"
         )))
     };
     let number = match value {
@@ -113,28 +113,28 @@ fn clause(
         _ => None,
     };
     Ok(match (verb, value, number) {
-        ('s', ..) => return plain(value, meter),
+        ('s', ..) => return format_as_string(value, meter),
         ('d', Value::Int(number), _) => number.to_string(),
         ('d', Value::Uint(number), _) => number.to_string(),
-        ('d', ..) => return only("decimal", "integers"),
+        ('d', ..) => return type_error("decimal", "integers"),
         ('f', _, Some(number)) => group_thousands(&format!("{number:.precision$}")),
-        ('f', ..) => return only("fixed-point", "doubles"),
+        ('f', ..) => return type_error("fixed-point", "doubles"),
         ('e', _, Some(number)) => scientific(number, precision),
-        ('e', ..) => return only("scientific", "doubles"),
+        ('e', ..) => return type_error("scientific", "doubles"),
         ('b', Value::Int(number), _) => signed(*number, |size| format!("{size:b}")),
         ('b', Value::Uint(number), _) => format!("{number:b}"),
         ('b', Value::Bool(value), _) => u8::from(*value).to_string(),
-        ('b', ..) => return only("binary", "integers and bools"),
+        ('b', ..) => return type_error("binary", "integers and bools"),
         ('o', Value::Int(number), _) => signed(*number, |size| format!("{size:o}")),
         ('o', Value::Uint(number), _) => format!("{number:o}"),
-        ('o', ..) => return only("octal", "integers"),
+        ('o', ..) => return type_error("octal", "integers"),
         ('x' | 'X', ..) => {
             let formatted = match value {
                 Value::Int(number) => signed(*number, |size| format!("{size:x}")),
                 Value::Uint(number) => format!("{number:x}"),
                 Value::String(text) => hexadecimal(text.as_bytes()),
                 Value::Bytes(bytes) => hexadecimal(bytes),
-                _ => return only("hex", "integers, byte buffers, and strings"),
+                _ => return type_error("hex", "integers, byte buffers, and strings"),
             };
             if verb == 'X' {
                 formatted.to_uppercase()
@@ -204,18 +204,18 @@ fn scientific(number: f64, precision: usize) -> String {
     format!("{digits} × 10{sign}{exponent}")
 }
 
-fn plain(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
+fn format_as_string(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
     match value {
         Value::Null => Ok("null".to_owned()),
         Value::List(list) => {
-            let items: Result<Vec<String>, EvalError> = list.all()?.iter().map(|item| literal(item, meter)).collect();
+            let items: Result<Vec<String>, EvalError> = list.all()?.iter().map(|item| format_as_literal(item, meter)).collect();
             Ok(format!("[{}]", items?.join(", ")))
         }
         Value::Map(map) => {
             let mut entries = Vec::new();
             for key in map.keys() {
                 let found = map.find(&key)?.unwrap_or(Value::Null);
-                entries.push(format!("{}:{}", literal(&key, meter)?, literal(&found, meter)?));
+                entries.push(format!("{}:{}", format_as_literal(&key, meter)?, format_as_literal(&found, meter)?));
             }
             entries.sort();
             Ok(format!("{{{}}}", entries.join(", ")))
@@ -231,10 +231,10 @@ fn plain(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
 }
 
 /// Formats an element of a list or map as a CEL literal.
-fn literal(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
+fn format_as_literal(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
     // Lists can share their items, so a cheap value can format to an exponentially long string.
     meter.allocate_items(1)?;
-    let formatted = plain(value, meter)?;
+    let formatted = format_as_string(value, meter)?;
     meter.allocate(formatted.len())?;
     Ok(match value {
         Value::String(_) => format!("{formatted:?}"),

@@ -29,9 +29,9 @@ impl Cidr {
         };
         let address = parse(address).map_err(|error| parse_error(&error))?;
         let max_bits = if address.is_ipv4() { 32 } else { 128 };
-        let plain = !bits.starts_with(['+', '0']) || bits == "0";
+        let is_canonical = !bits.starts_with(['+', '0']) || bits == "0";
         match bits.parse() {
-            Ok(bits) if bits <= max_bits && plain => Ok(Cidr {
+            Ok(bits) if bits <= max_bits && is_canonical => Ok(Cidr {
                 address,
                 prefix_len: bits,
             }),

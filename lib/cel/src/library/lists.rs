@@ -162,8 +162,8 @@ fn slice<'a>(list: &List<'a>, start: i64, end: i64) -> EvalResult<'a> {
         format!("list is length {length}")
     } else {
         let items = list.all()?.into_iter();
-        let kept = items.skip(start as usize).take((end - start) as usize);
-        return Ok(Value::list(kept.collect()));
+        let sliced = items.skip(start as usize).take((end - start) as usize);
+        return Ok(Value::list(sliced.collect()));
     };
     Err(EvalError::Error(format!(
         "cannot slice({start}, {end}), {reason}"

@@ -32,7 +32,7 @@ fn error_unless(is_valid: bool, message: &str) -> Vec<String> {
     }
 }
 
-/// Sorted by name.
+/// The named formats, sorted by name.
 static FORMATS: [NamedFormat; 13] = [
     NamedFormat {
         name: "byte",

@@ -48,7 +48,7 @@ impl Ord for Version {
     }
 }
 
-/// A string that is not a semantic version.
+/// An error from parsing a semantic version. The messages follow those of the Go semver library that Kubernetes uses.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VersionError {
     #[error("Version string empty")]
@@ -75,8 +75,8 @@ impl From<VersionError> for EvalError {
 
 /// Parses a number that has no sign and no leading zeros.
 fn number(text: &str) -> Option<u64> {
-    let plain = text == "0" || !text.starts_with(['0', '+']);
-    text.parse().ok().filter(|_| plain)
+    let is_canonical = text == "0" || !text.starts_with(['0', '+']);
+    text.parse().ok().filter(|_| is_canonical)
 }
 
 impl Version {
@@ -98,16 +98,16 @@ impl Version {
         };
         let read = |text: &str| number(text).ok_or_else(|| VersionError::Number(text.to_owned()));
         let numbers = [read(major)?, read(minor)?, read(patch)?];
-        let words = |text: &str| {
-            let word = |word: &str| {
-                !word.is_empty()
-                    && word
+        let are_identifiers = |text: &str| {
+            let is_identifier = |is_identifier: &str| {
+                !is_identifier.is_empty()
+                    && is_identifier
                         .bytes()
                         .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
             };
-            text.split('.').all(word)
+            text.split('.').all(is_identifier)
         };
-        if build.is_some_and(|build| !words(build)) {
+        if build.is_some_and(|build| !are_identifiers(build)) {
             return Err(VersionError::BuildMetadata);
         }
         let mut parts = Vec::new();
@@ -115,7 +115,7 @@ impl Version {
             .into_iter()
             .flat_map(|prerelease| prerelease.split('.'))
         {
-            if !words(part) {
+            if !are_identifiers(part) {
                 return Err(VersionError::Prerelease(part.to_owned()));
             }
             if !part.bytes().all(|byte| byte.is_ascii_digit()) {

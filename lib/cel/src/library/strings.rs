@@ -102,8 +102,8 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
 /// Work steps charged per unit of a regular expression's compile cost.
 const STEPS_PER_COMPILE_UNIT: u64 = 4;
 /// Number of NFA state visits that count as one work step, assuming that a search visits every state for every byte.
-/// Searches rarely do, so a constant pattern, which the author of the rule chose, is charged less than one from the
-/// data.
+/// Real searches rarely visit that many states. A constant pattern is chosen by the author of the rule, so it is
+/// charged less than a pattern that comes from the input data.
 const VISITS_PER_STEP: u64 = 64;
 const CONSTANT_PATTERN_VISITS_PER_STEP: u64 = 1024;
 

@@ -13,10 +13,10 @@ const SECOND: i64 = 1_000_000_000;
 
 pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     let conversion_error = || {
-        let wanted = &call.name;
+        let target_type = &call.name;
         EvalError::Error(format!(
             "type conversion error from 'string' to 'google.protobuf.{}'",
-            if wanted == "duration" {
+            if target_type == "duration" {
                 "Duration"
             } else {
                 "Timestamp"

@@ -143,8 +143,9 @@ impl ClusterAccess {
                 true => address.clone(),
                 false => requested,
             };
-            // An address that the cluster advertises may belong to another cluster on the caller's network, and only
-            // certificate verification could detect that.
+            // Without certificate verification, dial only the configured address. A member address that the cluster
+            // advertises may belong to another cluster on the caller's network, and only verification could detect
+            // that.
             if !verifies_server && target != address {
                 let error = io::Error::other(format!(
                     "with insecure-skip-tls-verify, only {address} is contacted"
@@ -182,7 +183,8 @@ fn host_and_port(entry: &Entry<Cluster>) -> Result<(String, u16), KubeconfigErro
     let (Some("https"), Some(authority)) = (url.scheme_str(), url.authority()) else {
         return Err(invalid());
     };
-    // A gateway in front of several clusters selects one by the path.
+    // A gateway in front of several clusters uses the URL path to select a cluster. This client cannot send such a
+    // prefix.
     if !url.path().trim_matches('/').is_empty() {
         let alternative = "use the address of a server or of a TCP load balancer";
         return Err(entry.unsupported("a path in the server URL", alternative));

@@ -30,8 +30,8 @@ pub struct Credentials {
     entry: String,
     source: Source,
     impersonation: HeaderMap,
-    current: Mutex<Loaded>,
-    /// Held while loading, so that concurrent requests run an exec plugin once.
+    current: Mutex<LoadedCredentials>,
+    /// Held while loading, so that concurrent requests do not each run the exec plugin.
     loading: tokio::sync::Mutex<()>,
 }
 
@@ -49,7 +49,7 @@ struct Fields {
 }
 
 #[derive(Default)]
-struct Loaded {
+struct LoadedCredentials {
     headers: Arc<HeaderMap>,
     certificate: Option<Arc<CertifiedKey>>,
     expires: Option<SystemTime>,
@@ -110,7 +110,7 @@ impl Credentials {
         self.current().expires = Some(SystemTime::UNIX_EPOCH);
     }
 
-    fn current(&self) -> MutexGuard<'_, Loaded> {
+    fn current(&self) -> MutexGuard<'_, LoadedCredentials> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -118,25 +118,29 @@ impl Credentials {
         let loaded = match &self.source {
             Source::Fields(fields) => match self.read(fields) {
                 Ok(loaded) => loaded,
-                // A certificate and its key are not replaced atomically. The next request reads them again.
+                // A certificate file and its key file are not replaced atomically, so they may not match for a moment.
+                // The next request reads them again.
                 Err(error) => {
                     tracing::debug!(%error, "failed to reload credentials; keeping the previous ones");
                     return Ok(());
                 }
             },
             Source::Plugin(plugin) => {
-                let issued = plugin.run().await?;
-                let (chain, key) = (issued.client_certificate_data, issued.client_key_data);
+                let credential = plugin.run().await?;
+                let (chain, key) = (
+                    credential.client_certificate_data,
+                    credential.client_key_data,
+                );
                 let certificate = (!chain.is_empty()).then_some((chain, key));
-                let expires = issued.expiration_timestamp.map(|at| at - EXPIRY_MARGIN);
-                self.load(&issued.token, certificate, expires)?
+                let expires = credential.expiration_timestamp.map(|at| at - EXPIRY_MARGIN);
+                self.load(&credential.token, certificate, expires)?
             }
         };
         *self.current() = loaded;
         Ok(())
     }
 
-    fn read(&self, fields: &Fields) -> Result<Loaded, KubeconfigError> {
+    fn read(&self, fields: &Fields) -> Result<LoadedCredentials, KubeconfigError> {
         // As in kubectl, `tokenFile` takes precedence, and `token` is the fallback.
         let token = match fields.token_file.as_deref().map(read_referenced) {
             Some(Ok(text)) if !text.trim().is_empty() => text.trim().to_owned(),
@@ -160,7 +164,7 @@ impl Credentials {
         token: &str,
         certificate: Option<(String, String)>,
         expires: Option<SystemTime>,
-    ) -> Result<Loaded, KubeconfigError> {
+    ) -> Result<LoadedCredentials, KubeconfigError> {
         let mut headers = self.impersonation.clone();
         if !token.is_empty() {
             let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
@@ -169,7 +173,7 @@ impl Credentials {
             headers.insert(AUTHORIZATION, value);
         }
         let certificate = certificate.map(|(chain, key)| self.certified_key(&chain, &key));
-        Ok(Loaded {
+        Ok(LoadedCredentials {
             headers: Arc::new(headers),
             certificate: certificate.transpose()?.map(Arc::new),
             expires,

@@ -50,13 +50,13 @@ pub(super) struct Plugin {
 struct ExecCredential {
     api_version: String,
     kind: String,
-    status: Issued,
+    status: ExecCredentialStatus,
 }
 
 /// The `status` of the ExecCredential that a plugin prints.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Issued {
+pub(super) struct ExecCredentialStatus {
     pub token: String,
     /// The certificate as plain PEM, not base64-encoded like the kubeconfig field of the same name.
     pub client_certificate_data: String,
@@ -117,7 +117,7 @@ impl Plugin {
     }
 
     /// Runs the plugin and returns the credential that it prints.
-    pub async fn run(&self) -> Result<Issued, KubeconfigError> {
+    pub async fn run(&self) -> Result<ExecCredentialStatus, KubeconfigError> {
         let seconds = PLUGIN_TIMEOUT.as_secs();
         let output = tokio::time::timeout(PLUGIN_TIMEOUT, self.output()).await;
         let output = output.map_err(|_| self.failed(format!("timed out after {seconds} s")))??;

@@ -13,7 +13,8 @@ use serde_json::Value;
 
 use super::{Kubeconfig, KubeconfigError};
 
-/// Limit for a kubeconfig and for each file that it refers to. A thousand contexts with embedded RSA keys take 6 MiB.
+/// Size limit for a kubeconfig and for each file that it refers to. A kubeconfig with 1,000 contexts and embedded RSA
+/// keys is about 6 MiB.
 const MAX_FILE_BYTES: u64 = 32 << 20;
 
 #[derive(Default, Deserialize)]
@@ -241,7 +242,7 @@ pub(super) fn parse<T: DeserializeOwned + Default>(text: &str) -> serde_json::Re
     match value {
         Value::Null => Ok(T::default()),
         Value::Object(_) => serde_json::from_value(value),
-        // Avoid serde's message, which would quote the input. It may be a token or a key.
+        // Do not use serde's error message, because it would quote the input, which may be a token or a key.
         _ => Err(serde_json::Error::custom("expected a YAML or JSON mapping")),
     }
 }

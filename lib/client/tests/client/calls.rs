@@ -98,9 +98,9 @@ async fn every_operation_round_trips() {
         .await
         .unwrap();
     assert!(deletion.deleted);
-    let gone = client.get(CONFIG_MAP, "default", "a").await.unwrap_err();
-    assert!(gone.is_not_found());
-    assert_eq!(gone.to_string(), "configmaps \"a\" not found");
+    let not_found = client.get(CONFIG_MAP, "default", "a").await.unwrap_err();
+    assert!(not_found.is_not_found());
+    assert_eq!(not_found.to_string(), "configmaps \"a\" not found");
     assert_eq!(client.cluster_status().await.unwrap().answered_by, 7);
 }
 

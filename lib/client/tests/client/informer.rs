@@ -83,10 +83,10 @@ async fn server_failure_neither_drops_nor_duplicates_changes() {
         seen.extend(until(&mut changes, version).await);
         cluster.servers[server].revive();
     }
-    let want: Vec<String> = (1..=12)
+    let expected: Vec<String> = (1..=12)
         .map(|version| format!("+o{}@{version}", (version - 1) / 2))
         .collect();
-    assert_eq!(seen, want);
+    assert_eq!(seen, expected);
 }
 
 #[tokio::test]

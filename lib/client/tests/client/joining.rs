@@ -56,8 +56,8 @@ async fn another_clusters_server_never_sees_the_token() {
 
 #[tokio::test(start_paused = true)]
 async fn leaf_must_be_signed_by_pinned_ca() {
-    // The pinned CA's certificate is public, so a server could append it to a leaf of its own. The leaf must be signed
-    // by that CA.
+    // The pinned CA's certificate is public, so an impostor could append it to its own leaf certificate. The client
+    // must therefore check that the pinned CA signed the leaf.
     let cluster = FakeCluster::start(1);
     let impostor = TestCa::impostor(&cluster.authority);
     let impostor = FakeCluster::start_with(1, std::sync::Arc::new(impostor));

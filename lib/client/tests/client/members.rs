@@ -63,7 +63,7 @@ fn set_members(cluster: &FakeCluster, members: &[usize]) {
 fn isolate(cluster: &FakeCluster, index: usize) {
     let faults = &cluster.servers[index].faults;
     faults.stale.store(true, Ordering::SeqCst);
-    // The addresses of a server without quorum must not be used.
+    // The client must ignore the member list of a server without quorum.
     faults.members.send_replace(Some(v1::MemberList {
         has_quorum: false,
         addresses: addresses(&[index]),
@@ -92,7 +92,7 @@ async fn patch(client: &Client, name: &str) -> Result<(), Error> {
 async fn informer(client: &Client) -> (Informer, Receiver<Change>) {
     let started = Informer::start(client.clone(), CONFIG_MAP, Default::default());
     started.0.wait_synced().await;
-    // Simulated time advances only once the watch is open.
+    // Wait for the watch to open: simulated time only advances once all tasks are idle.
     sleep(Duration::from_millis(100)).await;
     started
 }

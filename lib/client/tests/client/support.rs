@@ -84,10 +84,10 @@ impl TestCa {
 
     /// Returns a server identity that presents `other`'s CA certificate after a leaf that `other` did not sign.
     pub fn impostor(other: &TestCa) -> TestCa {
-        let mut own = TestCa::new("impostor");
-        let chain = vec![own.leaf.0.clone(), other.certificate.der().clone()];
-        own.server = server_config(chain, own.leaf.1.clone_key());
-        own
+        let mut impostor = TestCa::new("impostor");
+        let chain = vec![impostor.leaf.0.clone(), other.certificate.der().clone()];
+        impostor.server = server_config(chain, impostor.leaf.1.clone_key());
+        impostor
     }
 }
 

@@ -33,8 +33,8 @@ fn strings(list: &Value) -> Vec<String> {
     texts.map(str::to_owned).collect()
 }
 
-fn contains_or_wildcard(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|one| one == "*" || one == wanted)
+fn contains_or_wildcard(list: &[String], value: &str) -> bool {
+    list.iter().any(|one| one == "*" || one == value)
 }
 
 impl Rule {
@@ -121,17 +121,20 @@ impl Constraints {
         }
     }
 
-    /// Returns the kind under which the request matches the rules, if any. The first of `kinds` is the request's own;
-    /// the others are the same resource in other API versions (`matchPolicy: Equivalent`).
+    /// Returns the kind under which the request matches the rules, if any. The first entry of `kinds` is the requested
+    /// kind; the others are the same resource in other API versions (`matchPolicy: Equivalent`).
     pub fn matching_kind<'a>(&self, request: &Request<'_>, kinds: &'a [Kind]) -> Option<&'a Kind> {
         let candidates = match self.equivalent {
             true => kinds,
             false => kinds.get(..1).unwrap_or_default(),
         };
         let covered = |rules: &[Rule]| {
-            let own = candidates.first()?;
-            if rules.iter().any(|rule| rule.matches(request, own)) {
-                return Some(own);
+            let requested_kind = candidates.first()?;
+            if rules
+                .iter()
+                .any(|rule| rule.matches(request, requested_kind))
+            {
+                return Some(requested_kind);
             }
             // Among the equivalent versions, the first matching rule decides.
             let mut others = rules

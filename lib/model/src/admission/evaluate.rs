@@ -121,13 +121,13 @@ impl<'a> Evaluator<'a> {
 /// Returns the authorization attributes of the request, for `authorizer.requestResource`.
 fn request_attributes(request: &Value) -> CheckAttributes {
     let resource = &request["requestResource"];
-    let of = |value: &Value, field: &str| text(value, field).to_owned();
+    let string_field = |value: &Value, field: &str| text(value, field).to_owned();
     CheckAttributes {
-        group: of(resource, "group"),
-        resource: of(resource, "resource"),
-        subresource: of(request, "requestSubResource"),
-        namespace: of(request, "namespace"),
-        name: of(request, "name"),
+        group: string_field(resource, "group"),
+        resource: string_field(resource, "resource"),
+        subresource: string_field(request, "requestSubResource"),
+        namespace: string_field(request, "namespace"),
+        name: string_field(request, "name"),
         ..CheckAttributes::default()
     }
 }

@@ -84,12 +84,12 @@ impl Scope {
             all.push(("params", params));
         }
         if declarations.authorizer {
-            let asked = "kubernetes.authorization.ResourceCheck";
+            let check_type = "kubernetes.authorization.ResourceCheck";
             all.push((
                 "authorizer",
                 Type::Named("kubernetes.authorization.Authorizer"),
             ));
-            all.push(("authorizer.requestResource", Type::Named(asked)));
+            all.push(("authorizer.requestResource", Type::Named(check_type)));
         }
         if declarations.patch_types {
             for name in ["Object", "JSONPatch"] {
@@ -102,7 +102,7 @@ impl Scope {
 
     /// Compiles policy variables and adds them to the scope. Each can reference the ones before it.
     pub fn add(&mut self, variables: &[serde_json::Value]) -> Vec<Variable> {
-        let mut read = Vec::new();
+        let mut compiled = Vec::new();
         for variable in variables {
             let source = |field: &str| variable[field].as_str().unwrap_or_default();
             let name = format!("variables.{}", source("name"));
@@ -114,9 +114,9 @@ impl Scope {
             self.1
                 .0
                 .insert(source("name").to_owned(), (name.clone(), result));
-            read.push(Variable { name, expression });
+            compiled.push(Variable { name, expression });
         }
-        read
+        compiled
     }
 
     pub fn compile(&self, text: &str, expected: ExpectedType) -> Expression {
@@ -142,22 +142,22 @@ impl Scope {
         // many expressions.
         let identifiers = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
         let identifiers: BTreeSet<&str> = identifiers.collect();
-        let named = identifiers
+        let referenced = identifiers
             .into_iter()
             .filter_map(|word| variables.0.get(word));
-        let all = self.0.iter().chain(named);
+        let all = self.0.iter().chain(referenced);
         let all: Vec<(&str, Type)> = all.map(|(name, of)| (name.as_str(), of.clone())).collect();
         Program::compile(text, &ANY, &all).map_err(|error| error.to_string())
     }
 }
 
-/// The qualified names and types of a policy's variables, by name, so that each is compiled once and not for every
-/// expression that can use it.
+/// Maps the name of each policy variable to its qualified name and type, so that a variable is compiled once instead of
+/// once per expression.
 #[derive(Default)]
 pub(crate) struct VariableTypes(BTreeMap<String, (String, Type)>);
 
 impl VariableTypes {
-    /// Adds a variable, which can use those before it.
+    /// Adds a variable. Its expression can reference the variables that were added earlier.
     pub fn add(&mut self, declarations: Declarations, variable: &serde_json::Value) {
         let source = |field: &str| variable[field].as_str().unwrap_or_default();
         let program = Scope::new(declarations).check_with(source("expression"), self);

@@ -43,11 +43,12 @@ impl Mutating {
         });
         let variables = scope.add(items(&spec["variables"]));
         let mutations = items(&spec["mutations"]).iter().map(|mutation| {
-            let read =
-                |field: &str, wanted| scope.compile(text(&mutation[field], "expression"), wanted);
+            let compile_field = |field: &str, expected_type| {
+                scope.compile(text(&mutation[field], "expression"), expected_type)
+            };
             match text(mutation, "patchType") {
-                "JSONPatch" => Mutation::Patch(read("jsonPatch", ExpectedType::Patch)),
-                _ => Mutation::Apply(read("applyConfiguration", ExpectedType::Object)),
+                "JSONPatch" => Mutation::Patch(compile_field("jsonPatch", ExpectedType::Patch)),
+                _ => Mutation::Apply(compile_field("applyConfiguration", ExpectedType::Object)),
             }
         });
         Mutating {

@@ -60,7 +60,7 @@ pub fn check_types(kinds: &Kinds, policy: &Value) -> Vec<Value> {
     warnings
 }
 
-/// Returns the kinds that a policy's rules name explicitly. Wildcards are skipped.
+/// Returns the kinds that a policy's rules list explicitly. Wildcards are skipped.
 fn matched_kinds<'a>(kinds: &'a Kinds, spec: &Value) -> Vec<&'a Kind> {
     let mut found: Vec<&Kind> = Vec::new();
     for rule in items(&spec["matchConstraints"]["resourceRules"]) {
@@ -126,13 +126,13 @@ fn fields(types: &Tree, index: usize, ancestors: &mut Vec<usize>) -> BTreeMap<St
             all.extend(fields(types, inner, ancestors));
             continue;
         }
-        let one = shape(types, field.shape, ancestors);
-        let whole = match field.container {
-            Container::One => one,
-            Container::List => Shape::of(ShapeKind::List(Arc::new(one), ListSemantics::Atomic)),
-            Container::Map => Shape::of(ShapeKind::Map(Arc::new(one))),
+        let element = shape(types, field.shape, ancestors);
+        let field_shape = match field.container {
+            Container::One => element,
+            Container::List => Shape::of(ShapeKind::List(Arc::new(element), ListSemantics::Atomic)),
+            Container::Map => Shape::of(ShapeKind::Map(Arc::new(element))),
         };
-        insert(&mut all, field.name, whole);
+        insert(&mut all, field.name, field_shape);
     }
     ancestors.pop();
     all

@@ -40,9 +40,9 @@ fn scope(resource: &Value) -> &'static str {
 /// their parent.
 fn resources(resource_list: &Value) -> Vec<Value> {
     let mut resources: Vec<Value> = Vec::new();
-    for one in list(resource_list, "resources") {
-        let (name, part) = match string(one, "name").split_once('/') {
-            None => (string(one, "name"), None),
+    for entry in list(resource_list, "resources") {
+        let (name, part) = match string(entry, "name").split_once('/') {
+            None => (string(entry, "name"), None),
             Some((name, part)) => (name, Some(part)),
         };
         let existing = resources.iter().position(|it| it["resource"] == name);
@@ -51,7 +51,7 @@ fn resources(resource_list: &Value) -> Vec<Value> {
             resources.push(json!({
                 "resource": name,
                 "responseKind": {"group": "", "version": "", "kind": ""},
-                "scope": scope(one),
+                "scope": scope(entry),
                 "singularResource": "",
                 "verbs": [],
             }));
@@ -59,20 +59,20 @@ fn resources(resource_list: &Value) -> Vec<Value> {
         });
         let resource = &mut resources[index];
         let Some(part) = part else {
-            resource["responseKind"] = response_kind(one);
-            resource["singularResource"] = string(one, "singularName").into();
-            resource["verbs"] = string_list(one, "verbs");
+            resource["responseKind"] = response_kind(entry);
+            resource["singularResource"] = string(entry, "singularName").into();
+            resource["verbs"] = string_list(entry, "verbs");
             for field in ["shortNames", "categories"] {
-                if !list(one, field).is_empty() {
-                    resource[field] = string_list(one, field);
+                if !list(entry, field).is_empty() {
+                    resource[field] = string_list(entry, field);
                 }
             }
             continue;
         };
         let part = json!({
             "subresource": part,
-            "responseKind": response_kind(one),
-            "verbs": string_list(one, "verbs"),
+            "responseKind": response_kind(entry),
+            "verbs": string_list(entry, "verbs"),
         });
         match resource
             .get_mut("subresources")
@@ -172,12 +172,12 @@ pub fn group(local: Option<Value>, name: &str, parts: &[RemoteGroupVersion]) -> 
 pub fn extract_openapi(document: &Value, group: &str, version: &str) -> Value {
     let root = format!("/apis/{group}/{version}/");
     // Skip the discovery path of the group version, which is omitted for local groups too.
-    let is_own = |path: &str| {
+    let in_group_version = |path: &str| {
         path.strip_prefix(&root)
             .is_some_and(|rest| !rest.is_empty())
     };
     let paths = document["paths"].as_object().into_iter().flatten();
-    let paths = paths.filter(|(path, _)| is_own(path));
+    let paths = paths.filter(|(path, _)| in_group_version(path));
     let paths: Map<String, Value> = paths
         .map(|(path, item)| (path.clone(), item.clone()))
         .collect();
@@ -220,29 +220,29 @@ mod tests {
         let metric = json!([{"name": "pods/requests", "singularName": "", "namespaced": true,
             "kind": "MetricValueList", "verbs": ["get"]}]);
         let metrics = part("custom.metrics.k8s.io", "v1beta1", metric);
-        let silent = RemoteGroupVersion {
+        let unresponsive = RemoteGroupVersion {
             resources: None,
             is_current: false,
             ..part("example.com", "v1", Value::Null)
         };
         let mut document = json!({"items": []});
-        add_aggregated(&mut document, &[metrics.clone(), silent]);
+        add_aggregated(&mut document, &[metrics.clone(), unresponsive]);
         let pods = &document["items"][0]["versions"][0]["resources"][0];
         assert_eq!(
             (&pods["resource"], &pods["verbs"]),
             (&json!("pods"), &json!([]))
         );
         assert_eq!(pods["subresources"][0]["subresource"], "requests");
-        let silent = &document["items"][1]["versions"][0];
+        let unresponsive = &document["items"][1]["versions"][0];
         assert_eq!(
-            *silent,
+            *unresponsive,
             json!({"version": "v1", "resources": [], "freshness": "Stale"})
         );
 
-        let one = std::slice::from_ref(&metrics);
-        let whole = group(None, "custom.metrics.k8s.io", one).unwrap();
+        let entry = std::slice::from_ref(&metrics);
+        let whole = group(None, "custom.metrics.k8s.io", entry).unwrap();
         assert_eq!(whole["preferredVersion"]["version"], "v1beta1");
-        assert_eq!(group(None, "other", one), None);
+        assert_eq!(group(None, "other", entry), None);
         let mut groups = discovery::api_group_list(&Kinds::built_in());
         let before = groups["groups"].as_array().unwrap().len();
         add_groups(&mut groups, &[metrics.clone(), metrics]);
@@ -253,8 +253,9 @@ mod tests {
     fn extracted_openapi_has_one_group_version() {
         let document = json!({"definitions": {"a": {}}, "paths": {
             "/apis/example.com/v1/tabs": {}, "/apis/example.com/v1beta1/tabs": {}, "/version": {}}});
-        let piece = extract_openapi(&document, "example.com", "v1");
-        let wanted = json!({"paths": {"/apis/example.com/v1/tabs": {}}, "definitions": {"a": {}}});
-        assert_eq!(piece, wanted);
+        let extracted = extract_openapi(&document, "example.com", "v1");
+        let expected =
+            json!({"paths": {"/apis/example.com/v1/tabs": {}}, "definitions": {"a": {}}});
+        assert_eq!(extracted, expected);
     }
 }

@@ -49,9 +49,9 @@ pub(super) fn update_last_applied(object: &mut Value, applied: &Value) {
         return;
     }
     let mut applied = applied.clone();
-    let mut own = meta::annotations(&applied);
-    if own.remove(LAST_APPLIED).is_some() {
-        meta::set_annotations(&mut applied, &own);
+    let mut applied_annotations = meta::annotations(&applied);
+    if applied_annotations.remove(LAST_APPLIED).is_some() {
+        meta::set_annotations(&mut applied, &applied_annotations);
     }
     let mut annotations = meta::annotations(object);
     annotations.insert(LAST_APPLIED.to_owned(), format!("{applied}\n"));

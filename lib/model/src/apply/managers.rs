@@ -106,12 +106,13 @@ impl Managers {
         Managers(managers)
     }
 
-    /// Returns true if both record the same ownership, ignoring timestamps.
+    /// Returns true if `self` and `other` record the same field ownership, ignoring timestamps.
     pub fn same_fields(&self, other: &Managers) -> bool {
         self.0.len() == other.0.len()
-            && self.0.iter().all(|(manager, mine)| {
-                other.0.get(manager).is_some_and(|theirs| {
-                    theirs.set == mine.set && theirs.api_version == mine.api_version
+            && self.0.iter().all(|(manager, ownership)| {
+                other.0.get(manager).is_some_and(|other_ownership| {
+                    other_ownership.set == ownership.set
+                        && other_ownership.api_version == ownership.api_version
                 })
             })
     }

@@ -60,7 +60,7 @@ impl FieldSet {
         self.member |= other.member;
         for (element, child) in &other.children {
             match self.children.get_mut(element) {
-                Some(mine) => mine.union(child),
+                Some(existing) => existing.union(child),
                 None => {
                     self.children.insert(element.clone(), child.clone());
                 }
@@ -78,12 +78,12 @@ impl FieldSet {
 
     /// Removes the named fields and their descendants.
     pub fn remove_fields(&mut self, names: &[&str]) {
-        let is_named = |element: &str| {
+        let is_listed = |element: &str| {
             element
                 .strip_prefix("f:")
                 .is_some_and(|name| names.contains(&name))
         };
-        self.children.retain(|element, _| !is_named(element));
+        self.children.retain(|element, _| !is_listed(element));
     }
 
     /// Removes exactly the paths in `other`, keeping their descendants.
@@ -91,19 +91,20 @@ impl FieldSet {
         if other.member {
             self.member = false;
         }
-        // Iterates over the smaller side: one large set may be subtracted from thousands of managers' small ones.
+        // Iterate over the smaller set, because one large set may be subtracted from the small sets of thousands of
+        // managers.
         if self.children.len() < other.children.len() {
-            return self.children.retain(|element, mine| {
+            return self.children.retain(|element, existing| {
                 if let Some(child) = other.children.get(element) {
-                    mine.difference(child);
+                    existing.difference(child);
                 }
-                !mine.is_empty()
+                !existing.is_empty()
             });
         }
         for (element, child) in &other.children {
-            if let Some(mine) = self.children.get_mut(element) {
-                mine.difference(child);
-                if mine.is_empty() {
+            if let Some(existing) = self.children.get_mut(element) {
+                existing.difference(child);
+                if existing.is_empty() {
                     self.children.remove(element);
                 }
             }
@@ -179,14 +180,14 @@ impl FieldSet {
             if paths.len() == limit {
                 return;
             }
-            let path = format!("{prefix}{}", readable(element));
+            let path = format!("{prefix}{}", display_element(element));
             child.collect(&abbreviated(&path), limit, paths);
         }
     }
 }
 
 /// Formats a path element in human-readable form.
-pub(super) fn readable(element: &str) -> String {
+pub(super) fn display_element(element: &str) -> String {
     match element.split_once(':') {
         Some(("f", name)) => format!(".{name}"),
         Some(("v", value)) => format!("[={value}]"),

@@ -84,10 +84,18 @@ fn apply_is_idempotent() {
     live["spec"]["template"]["spec"]["containers"][0]["ports"][0]["protocol"] = "TCP".into();
     live["spec"]["template"]["spec"]["restartPolicy"] = "Always".into();
     live["status"] = json!({"replicas": 3});
-    let mut again = config.clone();
-    again["metadata"]["creationTimestamp"] = Value::Null;
-    again["status"] = json!({});
-    let result = apply(kinds::DEPLOYMENT, Some(&live), &again, "me", false, at(99)).unwrap();
+    let mut reapplied = config.clone();
+    reapplied["metadata"]["creationTimestamp"] = Value::Null;
+    reapplied["status"] = json!({});
+    let result = apply(
+        kinds::DEPLOYMENT,
+        Some(&live),
+        &reapplied,
+        "me",
+        false,
+        at(99),
+    )
+    .unwrap();
     assert_eq!(result, live);
     assert_eq!(result.to_string(), live.to_string());
 }
@@ -147,9 +155,9 @@ fn conflict_message_matches_kubernetes() {
     )
     .unwrap();
     assert_eq!(forced["spec"]["replicas"], 5);
-    let theirs = fields(&forced, "kubectl-client-side-apply");
-    assert!(theirs["f:spec"].get("f:replicas").is_none());
-    assert!(theirs["f:spec"].get("f:selector").is_some());
+    let client_side_fields = fields(&forced, "kubectl-client-side-apply");
+    assert!(client_side_fields["f:spec"].get("f:replicas").is_none());
+    assert!(client_side_fields["f:spec"].get("f:selector").is_some());
 }
 
 /// Returns the object as client-side `kubectl apply` would store it.
@@ -173,13 +181,13 @@ fn kubectl_takes_over_client_side_applied_fields() {
     let other = apply(kinds::DEPLOYMENT, Some(&live), &next, "me", false, at(1));
     assert_eq!(other.unwrap_err().code, 409);
 
-    let taken = applied(kinds::DEPLOYMENT, Some(&live), &next, "kubectl");
-    assert_eq!(taken["spec"]["replicas"], 5);
+    let taken_over = applied(kinds::DEPLOYMENT, Some(&live), &next, "kubectl");
+    assert_eq!(taken_over["spec"]["replicas"], 5);
     let last = "kubectl.kubernetes.io/last-applied-configuration";
-    let last = meta::annotation(&taken, last).unwrap();
+    let last = meta::annotation(&taken_over, last).unwrap();
     assert_eq!(serde_json::from_str::<Value>(last).unwrap(), next);
-    let again = applied(kinds::DEPLOYMENT, Some(&taken), &next, "kubectl");
-    assert_eq!(again, taken);
+    let reapplied = applied(kinds::DEPLOYMENT, Some(&taken_over), &next, "kubectl");
+    assert_eq!(reapplied, taken_over);
 }
 
 #[test]
@@ -279,11 +287,11 @@ fn omitted_container_is_pruned_with_its_defaults() {
         &deployment(None, "web:1"),
         "me",
     );
-    let left = live["spec"]["template"]["spec"]["containers"]
+    let remaining = live["spec"]["template"]["spec"]["containers"]
         .as_array()
         .unwrap();
-    assert_eq!(left.len(), 1);
-    assert_eq!(left[0]["name"], "web");
+    assert_eq!(remaining.len(), 1);
+    assert_eq!(remaining[0]["name"], "web");
 }
 
 #[test]
@@ -317,13 +325,13 @@ fn replicas_ownership_moves_to_autoscaler() {
         error.message,
         "Apply failed with 1 conflict: conflict with \"autoscaler\" with subresource \"scale\" using apps/v1: .spec.replicas"
     );
-    let left = applied(
+    let remaining = applied(
         kinds::DEPLOYMENT,
         Some(&scaled),
         &deployment(None, "web:1"),
         "me",
     );
-    assert_eq!(left["spec"]["replicas"], 7);
+    assert_eq!(remaining["spec"]["replicas"], 7);
 }
 
 #[test]

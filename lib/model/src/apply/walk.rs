@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use super::set::{FieldSet, field_element, key_element, readable, value_element};
+use super::set::{FieldSet, display_element, field_element, key_element, value_element};
 use crate::patch::shape::{self, Fields, List, Shape};
 
 /// How a value is traversed, according to its schema.
@@ -78,8 +78,8 @@ fn item_shape(list: Option<List<'_>>) -> Option<Shape<'_>> {
     list.and_then(List::item)
 }
 
-/// Returns the paths that an applied value sets. An error's path is built while the error propagates, so the success
-/// case builds no paths.
+/// Returns the paths that an applied value sets. The field path in an error message is assembled as the error
+/// propagates, so that no path strings are built on success.
 pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<FieldSet, ListKeyError> {
     let mut set = FieldSet::default();
     match view(value, shape).map_err(|error| format!(": {error}"))? {
@@ -103,13 +103,13 @@ pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<Field
                     .iter()
                     .map(|item| element(item, list))
                     .find(|it| !seen.insert(it.clone()));
-                let key = readable(&repeated.unwrap_or_default());
+                let key = display_element(&repeated.unwrap_or_default());
                 return Err(format!(": duplicate entries for key {key}"));
             }
             for (element, position) in index {
                 let mut child = match list {
                     Some(_) => field_set(&items[position], item_shape(list))
-                        .map_err(|error| readable(&element) + &error)?,
+                        .map_err(|error| display_element(&element) + &error)?,
                     None => FieldSet::default(),
                 };
                 child.member = true;
@@ -178,13 +178,13 @@ pub(super) struct Comparison {
 
 impl Comparison {
     fn insert(&mut self, element: &str, child: Comparison) {
-        for (own, child) in [
+        for (set, child) in [
             (&mut self.added, child.added),
             (&mut self.modified, child.modified),
             (&mut self.removed, child.removed),
         ] {
             if !child.is_empty() {
-                own.insert(element.to_owned(), child);
+                set.insert(element.to_owned(), child);
             }
         }
     }
@@ -266,14 +266,15 @@ pub(super) fn compare_fields(
 pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> Value {
     match view(applied, shape) {
         Ok(View::Fields(applied, fields)) => {
-            // Cloning the applied fields too would copy each value once for every level above it.
+            // Clone only the live fields that the configuration does not set. Cloning the others too would copy each
+            // value once per level of nesting.
             let others = live.as_object().into_iter().flatten();
             let mut merged: Map<String, Value> = others
                 .filter(|(name, _)| !applied.contains_key(*name))
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect();
             // In custom resources and untyped values, null is an ordinary value and does not delete the field.
-            let is_typed = matches!(fields, Fields::Of(_) | Fields::Entries(_));
+            let is_typed = matches!(fields, Fields::BuiltIn(_) | Fields::Entries(_));
             for (name, value) in applied {
                 if !(value.is_null() && is_typed) {
                     let value = merge(&live[name], value, shape::field(fields, name));
@@ -282,46 +283,46 @@ pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> 
             }
             Value::Object(merged)
         }
-        Ok(View::Items(applied, named, list)) => {
+        Ok(View::Items(applied, applied_positions, list)) => {
             let (live, positions) = match view(live, shape) {
                 Ok(View::Items(live, positions, _)) => (live, positions),
                 _ => Default::default(),
             };
-            let mut order: Vec<(usize, Option<usize>)> = named
+            let mut order: Vec<(usize, Option<usize>)> = applied_positions
                 .iter()
-                .map(|(element, at)| (*at, positions.get(element).copied()))
+                .map(|(element, applied_index)| (*applied_index, positions.get(element).copied()))
                 .collect();
             order.sort_unstable();
             let mut shared = order
                 .iter()
                 .filter_map(|(_, position)| *position)
                 .peekable();
-            let is_foreign = |item: &&Value| !named.contains_key(&element(item, list));
+            let is_foreign = |item: &&Value| !applied_positions.contains_key(&element(item, list));
             let mut merged = Vec::with_capacity(live.len() + applied.len());
-            let mut passed = 0;
+            let mut live_cursor = 0;
             // Use the order of the applied list. Items that only the live list has are placed as early as possible
             // without moving ahead of an item that both lists have.
-            for (at, position) in &order {
+            for (applied_index, position) in &order {
                 let until = shared
                     .peek()
                     .copied()
-                    .filter(|next| *next >= passed)
+                    .filter(|next| *next >= live_cursor)
                     .unwrap_or(live.len());
-                merged.extend(live[passed..until].iter().filter(is_foreign).cloned());
-                passed = until;
+                merged.extend(live[live_cursor..until].iter().filter(is_foreign).cloned());
+                live_cursor = until;
                 let before = position
                     .and_then(|_| shared.next())
                     .map_or(&Value::Null, |position| &live[position]);
-                merged.push(merge(before, &applied[*at], item_shape(list)));
+                merged.push(merge(before, &applied[*applied_index], item_shape(list)));
             }
-            merged.extend(live[passed..].iter().filter(is_foreign).cloned());
+            merged.extend(live[live_cursor..].iter().filter(is_foreign).cloned());
             Value::Array(merged)
         }
         Ok(View::Atomic) | Err(_) => applied.clone(),
     }
 }
 
-/// Removes the fields that are in `last` but are not owned by any manager.
+/// Removes the fields that are in `last`, the applier's previous field set, and that no manager owns.
 pub(super) fn prune(
     value: &mut Value,
     last: &FieldSet,

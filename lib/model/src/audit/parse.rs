@@ -17,7 +17,7 @@ struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    fn of(value: Value, path: String, errors: &'a mut Vec<FieldError>) -> Fields<'a> {
+    fn new(value: Value, path: String, errors: &'a mut Vec<FieldError>) -> Fields<'a> {
         let map = match value {
             Value::Object(map) => map,
             Value::Null => Map::new(),
@@ -54,10 +54,10 @@ impl<'a> Fields<'a> {
 
     fn strings(&mut self, field: &str) -> Vec<String> {
         let mut texts = Vec::new();
-        for (at, value) in self.list(field).into_iter().enumerate() {
+        for (index, value) in self.list(field).into_iter().enumerate() {
             match value {
                 Value::String(text) => texts.push(text),
-                other => self.type_error(&format!("{field}[{at}]"), other, "must be a string"),
+                other => self.type_error(&format!("{field}[{index}]"), other, "must be a string"),
             }
         }
         texts
@@ -87,12 +87,12 @@ impl<'a> Fields<'a> {
 
     fn stages(&mut self, field: &str) -> Vec<Stage> {
         let mut stages = Vec::new();
-        for (at, text) in self.strings(field).into_iter().enumerate() {
+        for (index, text) in self.strings(field).into_iter().enumerate() {
             match STAGES.into_iter().find(|stage| stage.name() == text) {
                 Some(stage) => stages.push(stage),
                 None => {
                     let allowed = STAGES.map(Stage::name).join(",");
-                    let path = self.path(&format!("{field}[{at}]"));
+                    let path = self.path(&format!("{field}[{index}]"));
                     let detail = format!("allowed stages are {allowed}");
                     self.errors.push(FieldError::invalid(path, text, detail));
                 }
@@ -105,28 +105,28 @@ impl<'a> Fields<'a> {
     fn finish(self) {
         let Fields { map, path, errors } = self;
         for field in map.into_iter().map(|(field, _)| field) {
-            let whole = match path.as_str() {
+            let field_path = match path.as_str() {
                 "" => field,
                 path => format!("{path}.{field}"),
             };
-            errors.push(FieldError::forbidden(whole, "unknown field"));
+            errors.push(FieldError::forbidden(field_path, "unknown field"));
         }
     }
 }
 
 pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
-    let unreadable = |detail: String| vec![FieldError::invalid("policy", Value::Null, detail)];
+    let parse_error = |detail: String| vec![FieldError::invalid("policy", Value::Null, detail)];
     let (value, duplicates) =
-        schema::parse_yaml(text.as_bytes()).map_err(|status| unreadable(status.message))?;
+        schema::parse_yaml(text.as_bytes()).map_err(|status| parse_error(status.message))?;
     if !duplicates.is_empty() {
-        return Err(unreadable(duplicates.join(", ")));
+        return Err(parse_error(duplicates.join(", ")));
     }
     let mut errors = Vec::new();
-    let mut fields = Fields::of(value, String::new(), &mut errors);
+    let mut fields = Fields::new(value, String::new(), &mut errors);
     for (field, supported) in [("apiVersion", API_VERSION), ("kind", "Policy")] {
-        let own = fields.string(field);
-        if own != supported {
-            let error = FieldError::not_supported(field, own, &[supported]);
+        let entry = fields.string(field);
+        if entry != supported {
+            let error = FieldError::not_supported(field, entry, &[supported]);
             fields.errors.push(error);
         }
     }
@@ -143,8 +143,8 @@ pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
         omit_managed_fields: fields.flag("omitManagedFields").unwrap_or_default(),
     };
     fields.finish();
-    for (at, value) in rules.into_iter().enumerate() {
-        let fields = Fields::of(value, format!("rules[{at}]"), &mut errors);
+    for (index, value) in rules.into_iter().enumerate() {
+        let fields = Fields::new(value, format!("rules[{index}]"), &mut errors);
         policy.rules.push(rule(fields));
     }
     match errors.is_empty() {
@@ -165,9 +165,9 @@ fn rule(mut fields: Fields<'_>) -> Rule {
         omit_stages: fields.stages("omitStages"),
         omit_managed_fields: fields.flag("omitManagedFields"),
     };
-    for (at, path) in rule.paths.iter().enumerate() {
+    for (index, path) in rule.paths.iter().enumerate() {
         let mut reject = |detail: &str| {
-            let field = fields.path(&format!("nonResourceURLs[{at}]"));
+            let field = fields.path(&format!("nonResourceURLs[{index}]"));
             let error = FieldError::invalid(field, path.as_str(), detail);
             fields.errors.push(error);
         };
@@ -196,12 +196,12 @@ fn rule(mut fields: Fields<'_>) -> Rule {
 }
 
 fn level(fields: &mut Fields<'_>) -> Level {
-    let own = fields.string("level");
-    if let Some(level) = LEVELS.into_iter().find(|level| level.name() == own) {
+    let entry = fields.string("level");
+    if let Some(level) = LEVELS.into_iter().find(|level| level.name() == entry) {
         return level;
     }
     let path = fields.path("level");
-    let error = match own.as_str() {
+    let error = match entry.as_str() {
         "" => FieldError::required(path, ""),
         other => FieldError::not_supported(path, other, &LEVELS.map(Level::name)),
     };
@@ -211,31 +211,31 @@ fn level(fields: &mut Fields<'_>) -> Level {
 
 fn resources(fields: &mut Fields<'_>) -> Vec<Resources> {
     let mut all = Vec::new();
-    for (at, value) in fields.list("resources").into_iter().enumerate() {
-        let path = fields.path(&format!("resources[{at}]"));
-        let mut own = Fields::of(value, path, fields.errors);
+    for (index, value) in fields.list("resources").into_iter().enumerate() {
+        let path = fields.path(&format!("resources[{index}]"));
+        let mut entry = Fields::new(value, path, fields.errors);
         let resources = Resources {
-            group: own.string("group"),
-            resources: own.strings("resources"),
-            names: own.strings("resourceNames"),
+            group: entry.string("group"),
+            resources: entry.strings("resources"),
+            names: entry.strings("resourceNames"),
         };
         if !resources.group.is_empty() {
             let problems = subdomain(&resources.group);
             if !problems.is_empty() {
-                let (path, group) = (own.path("group"), resources.group.as_str());
+                let (path, group) = (entry.path("group"), resources.group.as_str());
                 let error = FieldError::invalid(path, group, problems.join(","));
-                own.errors.push(error);
+                entry.errors.push(error);
             }
         }
         if !resources.names.is_empty() && resources.resources.is_empty() {
             let error = FieldError::invalid(
-                own.path("resourceNames"),
+                entry.path("resourceNames"),
                 resources.names.clone(),
                 "using resourceNames requires at least one resource",
             );
-            own.errors.push(error);
+            entry.errors.push(error);
         }
-        own.finish();
+        entry.finish();
         all.push(resources);
     }
     all
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_name_the_invalid_field() {
+    fn errors_identify_the_invalid_field() {
         let head = "apiVersion: audit.k8s.io/v1\nkind: Policy\n";
         for (text, expected) in [
             ("rules: []", "rules: Required value"),

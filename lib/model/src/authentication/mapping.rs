@@ -49,7 +49,7 @@ impl Issuer {
     /// Returns the user that the claims map to.
     ///
     /// # Errors
-    /// Names the claim or rule that rejects the token.
+    /// Returns an error that identifies the claim or rule that rejects the token.
     pub fn user(&self, claims: &Value) -> Result<User, ClaimError> {
         self.map_claims(claims).map_err(ClaimError)
     }
@@ -62,7 +62,7 @@ impl Issuer {
             }
         }
         check_rules(&self.claim_rules, "claims", &claims_value)?;
-        let single = |source: &Source| -> Result<String, String> {
+        let map_string = |source: &Source| -> Result<String, String> {
             match source {
                 Source::Unset => Ok(String::new()),
                 Source::Claim { name, prefix } => Ok(prefix.clone() + string_claim(claims, name)?),
@@ -88,7 +88,7 @@ impl Issuer {
         {
             return Err("email not verified".to_owned());
         }
-        let name = single(&self.username).map_err(|message| format!("username: {message}"))?;
+        let name = map_string(&self.username).map_err(|message| format!("username: {message}"))?;
         if name.is_empty() {
             return Err("username: must not be empty".to_owned());
         }
@@ -107,7 +107,7 @@ impl Issuer {
         }
         let user = User {
             name,
-            uid: single(&self.uid).map_err(|message| format!("uid: {message}"))?,
+            uid: map_string(&self.uid).map_err(|message| format!("uid: {message}"))?,
             groups: groups.map_err(|message| format!("groups: {message}"))?,
             extra,
         };
@@ -139,7 +139,7 @@ fn groups(claim: Option<&Value>, prefix: &str) -> Result<Vec<String>, String> {
     let all = match claim {
         None => return Ok(Vec::new()),
         Some(Value::Array(all)) => all.as_slice(),
-        Some(single) => std::slice::from_ref(single),
+        Some(map_string) => std::slice::from_ref(map_string),
     };
     let texts = all.iter().map(|group| match group.as_str() {
         Some(group) => Ok(format!("{prefix}{group}")),

@@ -70,12 +70,12 @@ fn claims_map_to_user_and_groups() {
     let one = user(json!({"sub": "eve", "roles": "a"})).unwrap();
     assert_eq!(one.groups, ["a"]);
     assert_eq!(user(json!({"sub": "eve"})).unwrap().groups, [""; 0]);
-    for wrong in [
+    for invalid in [
         json!({}),
         json!({"sub": 1}),
         json!({"sub": "eve", "roles": [1]}),
     ] {
-        assert!(user(wrong.clone()).is_err(), "{wrong}");
+        assert!(user(invalid.clone()).is_err(), "{invalid}");
     }
     assert!(configuration.anonymous.allows("/version"));
 }
@@ -193,6 +193,6 @@ fn invalid_configuration_is_rejected_by_field() {
     let disabled = "anonymous: {enabled: false, conditions: [{path: /x}]}\n";
     let found = validation_errors(&(PLAIN.to_owned() + disabled));
     assert!(found.contains("anonymous.conditions"), "{found}");
-    let closed = read(&(PLAIN.to_owned() + "anonymous: {enabled: false}\n"));
-    assert!(!closed.anonymous.allows("/readyz"));
+    let no_anonymous = read(&(PLAIN.to_owned() + "anonymous: {enabled: false}\n"));
+    assert!(!no_anonymous.anonymous.allows("/readyz"));
 }

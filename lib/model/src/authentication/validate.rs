@@ -43,15 +43,15 @@ pub(super) fn configuration(
     errors: &mut Errors,
 ) -> Configuration {
     if !VERSIONS.contains(&file.api_version.as_str()) {
-        let given = file.api_version.as_str();
-        errors.push(FieldError::not_supported("apiVersion", given, &VERSIONS));
+        let actual = file.api_version.as_str();
+        errors.push(FieldError::not_supported("apiVersion", actual, &VERSIONS));
     }
     if file.kind != "AuthenticationConfiguration" {
-        let wanted = ["AuthenticationConfiguration"];
+        let supported = ["AuthenticationConfiguration"];
         errors.push(FieldError::not_supported(
             "kind",
             file.kind.as_str(),
-            &wanted,
+            &supported,
         ));
     }
     if file.jwt.len() > MAX_ISSUERS {
@@ -59,7 +59,7 @@ pub(super) fn configuration(
         return Configuration::default();
     }
     let anonymous = match file.anonymous {
-        None => Anonymous::Everywhere,
+        None => Anonymous::AllPaths,
         Some(anonymous) => {
             let paths = anonymous.conditions.into_iter().map(|it| it.path);
             let paths: Vec<String> = paths.collect();
@@ -71,7 +71,7 @@ pub(super) fn configuration(
                 ));
             }
             match anonymous.enabled && paths.is_empty() {
-                true => Anonymous::Everywhere,
+                true => Anonymous::AllPaths,
                 false => Anonymous::Paths(paths),
             }
         }
@@ -100,15 +100,15 @@ fn issuer(jwt: Jwt, cluster_issuer: &str, path: &str, errors: &mut Errors) -> Is
         claim_mappings,
         user_validation_rules,
     } = jwt;
-    let at = |field: &str| format!("{path}.issuer.{field}");
+    let issuer_field = |field: &str| format!("{path}.issuer.{field}");
     match issuer.url.as_str() {
-        "" => errors.push(FieldError::required(at("url"), "")),
+        "" => errors.push(FieldError::required(issuer_field("url"), "")),
         url if url == cluster_issuer => {
             let detail =
                 format!("URL must not overlap with disallowed issuers: [{cluster_issuer}]");
-            errors.push(FieldError::invalid(at("url"), url, detail));
+            errors.push(FieldError::invalid(issuer_field("url"), url, detail));
         }
-        url => validate_https_url(url, &at("url"), errors),
+        url => validate_https_url(url, &issuer_field("url"), errors),
     }
     let discovery_url = match issuer.discovery_url.as_str() {
         "" => {
@@ -118,9 +118,13 @@ fn issuer(jwt: Jwt, cluster_issuer: &str, path: &str, errors: &mut Errors) -> Is
         url => {
             if url.trim_end_matches('/') == issuer.url.trim_end_matches('/') {
                 let detail = "discoveryURL must be different from URL";
-                errors.push(FieldError::invalid(at("discoveryURL"), url, detail));
+                errors.push(FieldError::invalid(
+                    issuer_field("discoveryURL"),
+                    url,
+                    detail,
+                ));
             }
-            validate_https_url(url, &at("discoveryURL"), errors);
+            validate_https_url(url, &issuer_field("discoveryURL"), errors);
             url.to_owned()
         }
     };
@@ -133,12 +137,15 @@ fn issuer(jwt: Jwt, cluster_issuer: &str, path: &str, errors: &mut Errors) -> Is
     let ca_bundle = issuer.certificate_authority;
     if !ca_bundle.is_empty() && !is_bundle(&STANDARD.encode(&ca_bundle)) {
         let detail = "data does not contain any valid RSA or ECDSA certificates";
-        let path = at("certificateAuthority");
+        let path = issuer_field("certificateAuthority");
         errors.push(FieldError::invalid(path, "<omitted>", detail));
     }
     if !issuer.egress_selector_type.is_empty() {
         let detail = "egress selectors are not supported; remove this field";
-        errors.push(FieldError::forbidden(at("egressSelectorType"), detail));
+        errors.push(FieldError::forbidden(
+            issuer_field("egressSelectorType"),
+            detail,
+        ));
     }
     let path = |field: &str| format!("{path}.{field}");
     let rules = path("claimValidationRules");
@@ -254,7 +261,7 @@ fn claim_rules(
                         "may not be specified when claim is set",
                     ));
                 }
-                if required.iter().any(|(known, _)| *known == rule.claim) {
+                if required.iter().any(|(claim, _)| *claim == rule.claim) {
                     let path = format!("{path}.claim");
                     errors.push(FieldError::duplicate(path, rule.claim.as_str()));
                 }
@@ -408,10 +415,10 @@ fn extra_key(key: &str, path: &str, errors: &mut Errors) {
 fn compile_predicate(
     expression: &str,
     path: &str,
-    of_user: bool,
+    is_user_rule: bool,
     errors: &mut Errors,
 ) -> Option<Program> {
-    let program = compile(expression, path, of_user, errors)?;
+    let program = compile(expression, path, is_user_rule, errors)?;
     if matches!(program.result(), Type::Bool) {
         return Some(program);
     }
@@ -420,9 +427,14 @@ fn compile_predicate(
     None
 }
 
-/// Compiles an expression over `user` if `of_user` is true, and over `claims` otherwise.
-fn compile(expression: &str, path: &str, of_user: bool, errors: &mut Errors) -> Option<Program> {
-    let variable = match of_user {
+/// Compiles an expression over the `user` variable if `is_user_rule` is true, and over `claims` otherwise.
+fn compile(
+    expression: &str,
+    path: &str,
+    is_user_rule: bool,
+    errors: &mut Errors,
+) -> Option<Program> {
+    let variable = match is_user_rule {
         true => ("user", Type::Object(USER.clone())),
         false => ("claims", Type::map(Type::String, Type::Dyn)),
     };

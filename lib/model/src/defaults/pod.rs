@@ -19,14 +19,14 @@ pub fn pod(object: &mut Value) {
     {
         *grace = 1.into();
     }
-    let on_host = spec
+    let host_network = spec
         .get("hostNetwork")
         .and_then(Value::as_bool)
         .unwrap_or(false);
     for list in ["initContainers", "containers"] {
         for container in each(Some(spec), list) {
             requests_from_limits(map_mut(container));
-            if on_host {
+            if host_network {
                 for port in each(container.as_object_mut(), "ports") {
                     let port = map_mut(port);
                     if port.get("hostPort").and_then(Value::as_i64).unwrap_or(0) == 0
@@ -47,7 +47,7 @@ fn default_pod_level_requests(spec: &mut Map<String, Value>) {
     let containers: Vec<Value> = each(Some(spec), "containers")
         .map(|it| it.clone())
         .collect();
-    let Some(Value::Object(own)) = spec.get_mut("resources") else {
+    let Some(Value::Object(pod_resources)) = spec.get_mut("resources") else {
         return;
     };
     for resource in ["cpu", "memory"] {
@@ -56,7 +56,9 @@ fn default_pod_level_requests(spec: &mut Map<String, Value>) {
             Quantity::parse(amount).ok().map(|it| it.milli())
         };
         let requested: Vec<i128> = containers.iter().filter_map(requested).collect();
-        let limit = own.get("limits").and_then(|limits| limits.get(resource));
+        let limit = pod_resources
+            .get("limits")
+            .and_then(|limits| limits.get(resource));
         let request = match (requested.is_empty(), limit) {
             (false, _) => {
                 let sum = i64::try_from(requested.iter().sum::<i128>()).unwrap_or(i64::MAX);
@@ -65,7 +67,7 @@ fn default_pod_level_requests(spec: &mut Map<String, Value>) {
             (true, Some(limit)) => limit.clone(),
             (true, None) => continue,
         };
-        let requests = map_mut(own.entry("requests").or_insert_with(|| json!({})));
+        let requests = map_mut(pod_resources.entry("requests").or_insert_with(|| json!({})));
         requests.entry(resource).or_insert(request);
     }
 }

@@ -1,10 +1,10 @@
 //! Normalizes zero values in fields for which empty and missing are equivalent, such as `readOnly: false` and `env:
 //! []`.
 //!
-//! Go clients cannot distinguish the two: they write an object back without such fields, and with empty structs that it
-//! did not have. This must not count as a change, or labelling a pod would fail and a Deployment would roll out. In
-//! other fields zero is meaningful (`replicas: 0`). `zeros.txt` lists the equivalent fields, one line per type; `!`
-//! marks those that Go serializes even when empty.
+//! Go clients cannot distinguish the two. When they write an object back, they omit such fields and add empty structs.
+//! This must not count as a change, or labelling a pod would fail and a Deployment would roll out. In other fields zero
+//! is meaningful (`replicas: 0`). `zeros.txt` lists the equivalent fields, one line per type; `!` marks those that Go
+//! serializes even when empty.
 
 use std::sync::OnceLock;
 
@@ -14,8 +14,8 @@ use crate::kinds::Kind;
 use crate::schema::Schema;
 use crate::schema::tree::{Container, Field, Shape, tree};
 
-/// Maximum number of stored list items to search for an item that has moved. Each item of a list can cost this many
-/// comparisons.
+/// Maximum number of stored list items to search for an item that has moved. This bounds the number of comparisons per
+/// item.
 const MAX_MOVED_ITEM_SEARCH: usize = 64;
 
 /// The meaning of a field's zero value.
@@ -115,7 +115,7 @@ fn normalize_nested(container: Container, index: usize, new: &mut Value, stored:
     match (container, new) {
         (_, Value::Array(items)) => {
             for (position, item) in items.iter_mut().enumerate() {
-                // Items with a name may have moved within the list.
+                // Match items by name, because they may have moved within the list.
                 let all = stored.and_then(Value::as_array).into_iter().flatten();
                 let mut candidates = stored
                     .and_then(|it| it.get(position))

@@ -22,7 +22,7 @@ const CONTROLLERS: [&str; 16] = [
     "kubernetes.azure.com",
 ];
 
-/// Words of an annotation's name that mark it as access control, or as configuration that can contain any.
+/// Words that mark an annotation name as access control, or as free-form configuration that can contain access control.
 const WORDS: [&str; 31] = [
     "acl",
     "auth",
@@ -102,18 +102,18 @@ pub fn is_access_control(name: &str, value: &str) -> bool {
     }
     let compact: String = key.chars().filter(char::is_ascii_alphanumeric).collect();
     let items = || value.split([',', ' ', '\n']).filter(|it| !it.is_empty());
-    // Pomerium denies by default: an annotation can only be a part of its policy.
+    // Pomerium denies by default, so any of its annotations may be part of the access policy.
     let is_opaque = prefix.contains("pomerium") || prefix.contains("ambassador") && key == "config";
     match compact.as_str() {
         _ if matches!(value.as_str(), "" | "false" | "off" | "none") => false,
         _ if is_opaque => true,
         "scheme" => value == "internal",
-        // Traefik: the two entry points that are public by convention.
+        // Traefik entry points restrict access unless one of them is public by convention (HTTP or HTTPS).
         "routerentrypoints" => {
             !items().any(|it| ["web", "websecure", "http", "https"].contains(&it))
         }
         _ if UNRELATED.iter().any(|it| compact.contains(it)) => false,
-        // cert-manager's HTTP-01 solver sets an allow list that admits everyone.
+        // cert-manager's HTTP-01 solver sets an allow list that admits all addresses.
         _ if is_allow_list(&compact) && items().any(|it| it == "0.0.0.0/0") => false,
         _ => {
             key.split(['-', '.', '_']).any(|word| WORDS.contains(&word))

@@ -11,14 +11,14 @@ use super::CONTROLLER;
 /// Admission writes it in the transaction that changes or deletes the class.
 pub const FORMER_CLASSES_ANNOTATION: &str = "trireme.dev/former-ingress-classes";
 
-/// An IngressClass that exists.
+/// An existing IngressClass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Class {
     pub controller: String,
     pub is_default: bool,
 }
 
-/// The record of another controller's class, which outlives the class.
+/// A record of an IngressClass that belonged to another controller. The record is kept after the class is deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct FormerClass {
@@ -81,7 +81,7 @@ impl Classes {
     }
 }
 
-/// Returns why the built-in gateway does not serve an orphaned Ingress, and what to do about it.
+/// Returns the message that explains why the built-in gateway does not serve an orphaned Ingress and how to fix it.
 pub fn orphaned_message(class: &str, controller: &str) -> String {
     format!(
         "the built-in gateway does not serve this Ingress: it belonged to controller {controller} through IngressClass \

@@ -2,7 +2,7 @@
 
 /// Returns the claim path of a condition key such as `request.auth.claims[a][b]`.
 pub fn claim_of_condition(key: &str) -> Option<Vec<&str>> {
-    bracketed(key.strip_prefix("request.auth.claims")?)
+    parse_bracketed(key.strip_prefix("request.auth.claims")?)
 }
 
 /// Returns the claim path of a header match name: `@request.auth.claims.a.b` or `@request.auth.claims[a][b]`.
@@ -13,13 +13,13 @@ pub fn claim_of_header(name: &str) -> Option<Vec<&str>> {
         return None;
     }
     match rest.strip_prefix('.') {
-        Some(dotted) => named(dotted.split('.').collect()),
-        None => bracketed(rest),
+        Some(dotted) => check_names(dotted.split('.').collect()),
+        None => parse_bracketed(rest),
     }
 }
 
-fn bracketed(text: &str) -> Option<Vec<&str>> {
-    named(
+fn parse_bracketed(text: &str) -> Option<Vec<&str>> {
+    check_names(
         text.strip_prefix('[')?
             .strip_suffix(']')?
             .split("][")
@@ -27,7 +27,7 @@ fn bracketed(text: &str) -> Option<Vec<&str>> {
     )
 }
 
-fn named(names: Vec<&str>) -> Option<Vec<&str>> {
+fn check_names(names: Vec<&str>) -> Option<Vec<&str>> {
     let is_name = |name: &&str| !name.is_empty() && !name.contains(['[', ']']);
     names.iter().all(is_name).then_some(names)
 }

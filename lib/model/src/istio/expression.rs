@@ -49,10 +49,10 @@ pub(crate) fn check_label(text: &str) -> Result<(), String> {
         .strip_prefix("string(")
         .and_then(|it| it.strip_suffix(')'));
     let text = converted.unwrap_or(text);
-    let named = quoted(text)
+    let operand = quoted(text)
         .or(header(text, "request"))
         .or(header(text, "response"));
-    match named.is_some() || ATTRIBUTES.contains(&text) {
+    match operand.is_some() || ATTRIBUTES.contains(&text) {
         true => Ok(()),
         false => Err(format!(
             "must be a quoted string, request.headers['NAME'], response.headers['NAME'], or one of {}",
@@ -72,12 +72,12 @@ pub struct UnsupportedFilter(String);
 
 /// Parses an access log filter into disjunctive normal form: it matches if all comparisons of any inner list match.
 pub fn log_filter(text: &str) -> Result<Vec<Vec<LogCondition>>, UnsupportedFilter> {
-    let one = |text: &str| {
+    let parse_one = |text: &str| {
         let text = text.trim();
         parse_comparison(text).ok_or_else(|| UnsupportedFilter(text.to_owned()))
     };
     text.split("||")
-        .map(|all| all.split("&&").map(one).collect())
+        .map(|all| all.split("&&").map(parse_one).collect())
         .collect()
 }
 
@@ -119,13 +119,13 @@ fn parse_comparison(text: &str) -> Option<LogCondition> {
 }
 
 fn quoted(text: &str) -> Option<&str> {
-    let within = |mark: char| text.strip_prefix(mark)?.strip_suffix(mark);
-    let inner = within('"').or(within('\''))?;
+    let strip_quotes = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
+    let inner = strip_quotes('"').or(strip_quotes('\''))?;
     (!inner.contains(['"', '\'', '\\'])).then_some(inner)
 }
 
-fn header<'a>(text: &'a str, of: &str) -> Option<&'a str> {
-    let rest = text.strip_prefix(of)?.strip_prefix(".headers[")?;
+fn header<'a>(text: &'a str, variable: &str) -> Option<&'a str> {
+    let rest = text.strip_prefix(variable)?.strip_prefix(".headers[")?;
     let name = quoted(rest.strip_suffix(']')?)?;
     let is_allowed = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
     (!name.is_empty() && name.chars().all(is_allowed)).then_some(name)

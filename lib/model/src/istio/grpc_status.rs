@@ -23,8 +23,8 @@ const NAMES: [&str; 17] = [
 
 /// Returns the code of a gRPC status given by its upper-case name or its number, or `None` if there is no such status.
 pub fn grpc_status(text: &str) -> Option<u32> {
-    let named = NAMES.iter().position(|name| *name == text);
-    let code = named.or_else(|| text.parse().ok().filter(|number| *number < NAMES.len()));
+    let by_name = NAMES.iter().position(|name| *name == text);
+    let code = by_name.or_else(|| text.parse().ok().filter(|number| *number < NAMES.len()));
     code.and_then(|code| u32::try_from(code).ok())
 }
 

@@ -46,14 +46,13 @@ pub const CLAIMING_KINDS: [&Kind; 8] = [
     kinds::TLS_ROUTE,
 ];
 
-/// A host that an object claims, and the gateway or listener that it claims it on. Pointing an object at another
-/// gateway is a new claim.
+/// A claim on a host for a specific gateway or listener. Attaching the object to another gateway creates a new claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Claim {
     pub host: String,
-    /// The class of an Ingress, `namespace/name` of a route's Gateway, the proxies that a Gateway selects, or `.`
-    /// for a ServiceEntry that is not exported.
+    /// The scope of the claim: the class of an Ingress, `namespace/name` of a route's Gateway, a digest that identifies
+    /// the proxies of a Gateway, or `.` for a ServiceEntry that is not exported.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub target: String,
     /// `PORT/PROTOCOL` of a Gateway's server or listener.
@@ -66,14 +65,14 @@ pub struct Claim {
 pub struct Record {
     #[serde(flatten)]
     pub claim: Claim,
-    /// `None` for a claim that the object's last write added: its revision is the resourceVersion, which admission cannot
-    /// know in advance. The next write fills it in.
+    /// The store revision of the claim. `None` if the object's last write added the claim: the revision is then the
+    /// object's resourceVersion, which admission cannot know in advance. The next write fills it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }
 
 /// Returns the revision of each recorded claim of an object.
-pub fn recorded(annotation: Option<&str>, resource_version: &str) -> BTreeMap<Claim, u64> {
+pub fn recorded_claims(annotation: Option<&str>, resource_version: &str) -> BTreeMap<Claim, u64> {
     let records: Vec<Record> = annotation
         .and_then(|it| serde_json::from_str(it).ok())
         .unwrap_or_default();
@@ -92,11 +91,11 @@ fn strings(list: &Value) -> impl Iterator<Item = &str> + Clone {
     items(list).filter_map(Value::as_str)
 }
 
-fn or_any(host: &Value) -> &str {
+fn host_or_wildcard(host: &Value) -> &str {
     host.as_str().filter(|it| !it.is_empty()).unwrap_or("*")
 }
 
-/// Returns the class that an Ingress names, by field or by the legacy annotation.
+/// Returns the class of an Ingress, from `spec.ingressClassName` or the legacy annotation.
 pub fn ingress_class(ingress: &Value) -> Option<&str> {
     let class = ingress["spec"]["ingressClassName"].as_str();
     class.or_else(|| meta::annotation(ingress, INGRESS_CLASS_ANNOTATION))
@@ -116,7 +115,7 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         });
         (count <= MAX_CLAIMS).then_some(())
     };
-    // Every claim repeats this value, so store an FNV-1a digest of it.
+    // The proxy selector is repeated in every claim, so store only its FNV-1a digest.
     let digest = |value: String| {
         let hash = value.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
@@ -128,14 +127,14 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
     };
     if kind == kinds::INGRESS {
         let class = ingress_class(object).unwrap_or_default();
-        let rules = items(&spec["rules"]).map(|it| or_any(&it["host"]));
+        let rules = items(&spec["rules"]).map(|it| host_or_wildcard(&it["host"]));
         let tls = items(&spec["tls"]).flat_map(|it| strings(&it["hosts"]));
         let default = spec["defaultBackend"].is_object().then_some("*");
         for host in rules.chain(default) {
             add(host, class, "")?;
         }
         for host in tls {
-            // Unlike a rule, a certificate for a wildcard does not reserve the names below it.
+            // Unlike a wildcard rule, a wildcard TLS host does not reserve its subdomains.
             add(
                 host,
                 class,
@@ -182,7 +181,7 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         let proxies = digest(format!("{} {services:?}", spec["gatewayClassName"]));
         for it in items(&spec["listeners"]) {
             let port = listener(&it["port"], &it["protocol"]);
-            add(or_any(&it["hostname"]), &proxies, &port)?;
+            add(host_or_wildcard(&it["hostname"]), &proxies, &port)?;
         }
     } else {
         let mut hosts: Vec<&str> = strings(&spec["hostnames"]).collect();
@@ -190,9 +189,9 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
             hosts.push("*");
         }
         for parent in items(&spec["parentRefs"]) {
-            let within = parent["namespace"].as_str().filter(|it| !it.is_empty());
+            let parent_namespace = parent["namespace"].as_str().filter(|it| !it.is_empty());
             let name = parent["name"].as_str().unwrap_or_default();
-            let gateway = format!("{}/{name}", within.unwrap_or(namespace));
+            let gateway = format!("{}/{name}", parent_namespace.unwrap_or(namespace));
             for host in &hosts {
                 add(host, &gateway, "")?;
             }
@@ -219,8 +218,8 @@ pub fn owners(annotation: &str) -> Result<BTreeMap<String, BTreeSet<String>>, In
                 (*host == "*" || is_host(host)) && (*namespace == "*" || is_label(namespace))
             })
             .ok_or_else(|| InvalidOwner(entry.to_owned()))?;
-        let of_host = owners.entry(host.to_ascii_lowercase()).or_default();
-        of_host.insert(namespace.to_owned());
+        let namespaces = owners.entry(host.to_ascii_lowercase()).or_default();
+        namespaces.insert(namespace.to_owned());
     }
     Ok(owners)
 }

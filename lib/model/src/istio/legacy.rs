@@ -95,11 +95,11 @@ fn warn(warnings: &mut Vec<String>, path: &str, old: &str, new: &str) {
 
 fn http_route(route: &mut Value, path: &str, warnings: &mut Vec<String>) {
     if let Some(fault) = route.get_mut("fault") {
-        for which in ["delay", "abort"] {
-            let Some(fault) = struct_at(fault, which) else {
+        for fault_type in ["delay", "abort"] {
+            let Some(fault) = struct_at(fault, fault_type) else {
                 continue;
             };
-            let path = format!("{path}.fault.{which}");
+            let path = format!("{path}.fault.{fault_type}");
             percentage(fault, &path, "percentage", warnings);
             if fault.get("percent").is_some_and(Value::is_number)
                 && let Some(percent) = take(fault, "percent")
@@ -215,15 +215,15 @@ fn traffic_policy(owner: &mut Value, path: &str, warnings: &mut Vec<String>) {
     }
 }
 
-/// Recursively merges `over` into `under`. Values in `over` win.
-fn overlay(under: &mut Value, over: Value) {
-    match (under, over) {
-        (Value::Object(under), Value::Object(over)) => {
-            for (field, value) in over {
-                overlay(under.entry(field).or_insert(Value::Null), value);
+/// Recursively merges `overrides` into `base`. Values in `overrides` take precedence.
+fn overlay(base: &mut Value, overrides: Value) {
+    match (base, overrides) {
+        (Value::Object(base), Value::Object(overrides)) => {
+            for (field, value) in overrides {
+                overlay(base.entry(field).or_insert(Value::Null), value);
             }
         }
-        (under, over) => *under = over,
+        (base, overrides) => *base = overrides,
     }
 }
 

@@ -20,8 +20,8 @@ pub const KEY: &str = "mesh";
 /// Supported `proxyMetadata` keys: HTTP/1.0 support and the lifetime of workload certificates.
 const HTTP10: &str = "ISTIO_META_HTTP10";
 const SECRET_TTL: &str = "SECRET_TTL";
-/// Valid certificate lifetimes. With less, a busy proxy may fail to renew in time; the maximum is Istio's limit of 90
-/// days.
+/// The valid range of certificate lifetimes. With a shorter lifetime, a busy proxy may fail to renew in time. The
+/// maximum is Istio's limit of 90 days.
 const LIFETIMES_SECONDS: std::ops::RangeInclusive<u64> = 10..=90 * 24 * 3600;
 /// Options that are always enabled, so that setting them to true needs no warning.
 const ALWAYS_ENABLED: [&str; 2] = [

@@ -18,7 +18,7 @@ pub struct Object<S: Default, T: Default = Status> {
 }
 
 impl<S: Default + DeserializeOwned> Object<S> {
-    /// Deserializes a stored object. The error names the field that does not match.
+    /// Deserializes a stored object. The error identifies the field that failed to deserialize.
     pub fn read(value: &Value) -> Result<Object<S>, serde_json::Error> {
         Self::deserialize(value)
     }

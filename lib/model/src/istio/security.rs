@@ -134,7 +134,7 @@ message! {
     pub struct JwtRule {
         pub issuer: String,
         pub audiences: Vec<String>,
-        /// If both this and `jwks` are empty, the JWKS URL is found through OIDC discovery.
+        /// The JWKS URL. If both `jwks_uri` and `jwks` are empty, the URL is found through OIDC discovery.
         pub jwks_uri: String,
         pub jwks: String,
         pub from_headers: Vec<JwtHeader>,

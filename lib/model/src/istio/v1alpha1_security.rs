@@ -25,7 +25,7 @@ message! {
         pub principal_binding: PrincipalBinding,
     }
 
-    /// A Service in the policy's namespace.
+    /// A Service that an authentication Policy applies to. It must be in the policy's namespace.
     pub struct Target {
         pub name: String,
         pub ports: Vec<TargetPort>,

@@ -23,13 +23,13 @@ pub(super) use version::priority;
 /// Kubernetes' standard finalizers, which have no domain prefix.
 const STANDARD_FINALIZERS: [&str; 3] = ["orphan", "foregroundDeletion", "kubernetes"];
 
-/// A CRD cannot be served. The error names the CRD and the invalid field.
+/// The error for a CRD that cannot be served. It identifies the CRD and the invalid field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("CRD {definition:?}: {field}: {why}")]
+#[error("CRD {definition:?}: {field}: {reason}")]
 pub struct InvalidCrd {
     pub definition: String,
     pub field: String,
-    pub why: String,
+    pub reason: String,
 }
 
 /// The kinds that an `apiextensions.k8s.io/v1` CustomResourceDefinition defines.
@@ -210,7 +210,7 @@ impl Rules for Custom {
 
     fn scale_selector(&self, object: &Value) -> Option<String> {
         let path = self.current().scale.as_ref()?.selector.as_ref()?;
-        Some(scale::at(object, path)?.as_str()?.to_owned())
+        Some(scale::value_at(object, path)?.as_str()?.to_owned())
     }
 
     fn validate_with_warnings(
@@ -242,14 +242,16 @@ impl Rules for Custom {
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
-        let own = self.current().columns.iter().map(PrinterColumn::column);
-        std::iter::once(Column::NAME).chain(own).collect()
+        let printer_columns = self.current().columns.iter().map(PrinterColumn::column);
+        std::iter::once(Column::NAME)
+            .chain(printer_columns)
+            .collect()
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let own = self.current().columns.iter();
+        let printer_columns = self.current().columns.iter();
         std::iter::once(meta::name(object).into())
-            .chain(own.map(|column| column.cell(object, now)))
+            .chain(printer_columns.map(|column| column.cell(object, now)))
             .collect()
     }
 
@@ -270,17 +272,21 @@ impl Rules for Custom {
 fn finalizer_warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
     let before = old.map(meta::finalizers).unwrap_or_default();
     let mut added = meta::finalizers(new);
-    added.retain(|one| !before.contains(one));
+    added.retain(|finalizer| !before.contains(finalizer));
     added.sort();
     added.dedup();
     let mut warnings = Vec::new();
-    for one in added {
-        let warning = |what: &str| format!("metadata.finalizers: {one:?}: {what}");
-        warnings.extend(name::qualified(&one).iter().map(|problem| warning(problem)));
-        if one.contains('/') || STANDARD_FINALIZERS.contains(&one.as_str()) {
+    for finalizer in added {
+        let warning = |message: &str| format!("metadata.finalizers: {finalizer:?}: {message}");
+        warnings.extend(
+            name::qualified(&finalizer)
+                .iter()
+                .map(|problem| warning(problem)),
+        );
+        if finalizer.contains('/') || STANDARD_FINALIZERS.contains(&finalizer.as_str()) {
             continue;
         }
-        let path = match one.contains('.') {
+        let path = match finalizer.contains('.') {
             true => " including a path (/)",
             false => "",
         };
@@ -360,16 +366,17 @@ mod tests {
     fn name_conflict_reports_the_owner() {
         let read = |plural: &str, kind: &str| ParsedCrd::read(&definition(plural, kind)).unwrap();
         let table = Kinds::with(&[read("crontabs", "CronTab"), read("crons", "CronTab")]);
-        let taken = KindsError::Taken {
+        let conflict = KindsError::NameConflict {
             definition: "crons.example.com".to_owned(),
             what: "the kind",
             name: "CronTab.example.com".to_owned(),
             other: "crontabs.example.com".to_owned(),
         };
-        assert_eq!(table.err(), Some(taken));
+        assert_eq!(table.err(), Some(conflict));
         let twice = Kinds::with(&[read("crontabs", "A"), read("crontabs", "B")]);
         assert!(twice.is_err_and(|error| error.to_string()
-            == "crontabs.example.com defines the resource crontabs.example.com, which crontabs.example.com defines already"));
+            == "CRD crontabs.example.com defines the resource crontabs.example.com, which is already defined by \
+                 crontabs.example.com"));
         let mut leases = definition("leases", "Lease");
         leases["spec"]["group"] = json!("coordination.k8s.io");
         leases["metadata"]["name"] = json!("leases.coordination.k8s.io");
@@ -377,7 +384,7 @@ mod tests {
         assert!(Kinds::with(&[leases]).is_err_and(|error| {
             error
                 .to_string()
-                .ends_with("which Trireme itself defines already")
+                .ends_with("which is already defined by Trireme itself")
         }));
     }
 

@@ -14,8 +14,8 @@ pub enum KindsError {
     #[error(transparent)]
     Definition(#[from] InvalidCrd),
     /// Two CRDs, or a CRD and a built-in kind, use the same name.
-    #[error("{definition} defines {what} {name}, which {other} defines already")]
-    Taken {
+    #[error("CRD {definition} defines {what} {name}, which is already defined by {other}")]
+    NameConflict {
         definition: String,
         what: &'static str,
         name: String,
@@ -46,7 +46,7 @@ impl std::fmt::Debug for Kinds {
 struct NameOwners(BTreeMap<(&'static str, String), String>);
 
 impl NameOwners {
-    fn of(kind: &Kind) -> [(&'static str, String); 2] {
+    fn names_of(kind: &Kind) -> [(&'static str, String); 2] {
         [
             ("the kind", kind.group_kind()),
             ("the resource", kind.group_resource()),
@@ -56,17 +56,17 @@ impl NameOwners {
     /// Returns the names that the built-in kinds own.
     fn built_in() -> NameOwners {
         let built_in = Kinds::built_in();
-        let claims = built_in.all.iter().flat_map(NameOwners::of);
+        let claims = built_in.all.iter().flat_map(NameOwners::names_of);
         NameOwners(claims.map(|it| (it, "Trireme itself".to_owned())).collect())
     }
 
     /// Reserves the names of a CRD and returns its kinds, or fails if a name is taken.
     fn reserve(&mut self, definition: &ParsedCrd) -> Result<Vec<Kind>, KindsError> {
         let served = definition.kinds();
-        let names = served.first().map(NameOwners::of);
+        let names = served.first().map(NameOwners::names_of);
         for claim in names.iter().flatten() {
             if let Some(other) = self.0.get(claim) {
-                return Err(KindsError::Taken {
+                return Err(KindsError::NameConflict {
                     definition: definition.name().to_owned(),
                     what: claim.0,
                     name: claim.1.clone(),
@@ -133,11 +133,11 @@ impl Kinds {
         let (mut by_resource, mut by_kind) = (BTreeMap::new(), BTreeMap::new());
         let mut groups: Vec<Range<usize>> = Vec::new();
         for (index, kind) in all.iter().enumerate() {
-            let put = |map: &mut BTreeMap<String, Vec<usize>>, name: &str| {
+            let index_by = |map: &mut BTreeMap<String, Vec<usize>>, name: &str| {
                 map.entry(name.to_owned()).or_default().push(index);
             };
-            put(&mut by_resource, kind.plural());
-            put(&mut by_kind, kind.kind());
+            index_by(&mut by_resource, kind.plural());
+            index_by(&mut by_kind, kind.kind());
             match groups.last_mut() {
                 Some(group) if same_group_version(&all[group.start], kind) => group.end = index + 1,
                 _ => groups.push(index..index + 1),
@@ -208,16 +208,16 @@ impl Kinds {
 
     /// Returns the stored, watchable kinds, one per storage prefix.
     pub fn watchable(&self) -> Vec<Kind> {
-        let chosen = |kind: &Kind| {
+        let is_representative = |kind: &Kind| {
             let stored = kind.stored();
             let (group, plural) = (stored.group(), stored.plural());
             // A CRD's storage version may not be served. Use the preferred version in that case.
-            let own = self.find(group, stored.version(), plural);
-            own.or_else(|| self.find(group, "", plural)) == Some(kind)
+            let served_storage_version = self.find(group, stored.version(), plural);
+            served_storage_version.or_else(|| self.find(group, "", plural)) == Some(kind)
         };
         self.all
             .iter()
-            .filter(|kind| kind.has_verb("watch") && !kind.is_virtual() && chosen(kind))
+            .filter(|kind| kind.has_verb("watch") && !kind.is_virtual() && is_representative(kind))
             .cloned()
             .collect()
     }
@@ -233,7 +233,7 @@ mod tests {
     use crate::kinds::{self, DEPLOYMENT, VIRTUAL_SERVICE};
 
     #[test]
-    fn lookups_find_what_the_table_holds() {
+    fn every_kind_can_be_looked_up() {
         let kinds = Kinds::built_in();
         for kind in kinds.all() {
             let found = kinds.find(kind.group(), kind.version(), kind.plural());

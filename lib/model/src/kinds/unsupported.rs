@@ -1,4 +1,4 @@
-//! Current and former Kubernetes resources that Trireme does not serve. The 404 response for each of them names the
+//! Current and former Kubernetes resources that Trireme does not serve. The 404 response for each of them suggests an
 //! alternative.
 
 use super::Kinds;
@@ -102,25 +102,25 @@ mod tests {
                 .collect();
             assert_eq!(subresources, words.collect::<Vec<_>>(), "{kind:?}");
         }
-        assert!(served > 50, "only {served} resources");
+        assert!(served > 50, "only {served} Kubernetes resources are served");
     }
 
     #[test]
-    fn moved_resources_name_their_current_version() {
+    fn moved_resources_point_to_their_current_version() {
         let kinds = Kinds::built_in();
         let hint = |group, version, plural| alternative_for(&kinds, group, version, plural);
-        let named = |text: &str| Some(text.to_owned());
+        let expected = |text: &str| Some(text.to_owned());
         assert_eq!(
             hint("extensions", "v1beta1", "deployments"),
-            named("deployments are served as apps/v1")
+            expected("deployments are served as apps/v1")
         );
         assert_eq!(
             hint("batch", "v1beta1", "cronjobs"),
-            named("cronjobs are served as batch/v1")
+            expected("cronjobs are served as batch/v1")
         );
         assert_eq!(
             hint("resource.k8s.io", "v1beta1", "resourceclaims"),
-            named("resourceclaims are served as resource.k8s.io/v1")
+            expected("resourceclaims are served as resource.k8s.io/v1")
         );
         assert_eq!(hint("apps", "v1", "deployments"), None);
         assert_eq!(hint("example.com", "v1", "tabs"), None);

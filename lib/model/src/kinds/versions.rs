@@ -18,8 +18,8 @@ impl Kind {
         }
     }
 
-    /// Returns this custom kind in the version that `api_version` names, served or not. Returns `None` for built-in
-    /// kinds, whose objects are always stored in one version.
+    /// Returns this custom kind in the version given by `api_version`, whether or not that version is served. Returns
+    /// `None` for built-in kinds, whose objects are always stored in one version.
     pub fn in_version(&self, api_version: &str) -> Option<Kind> {
         let Origin::Custom(custom) = &self.0 else {
             return None;

@@ -1,7 +1,7 @@
 //! OpenAPI definitions for custom resources, derived from their CRD schemas.
 //!
-//! OpenAPI v2 cannot express every schema feature, and kubectl enforces what remains literally. Types that allow
-//! unknown fields or null are therefore left unconstrained in v2.
+//! OpenAPI v2 cannot express every schema feature, and kubectl validates strictly against the published v2 schema.
+//! Types that allow unknown fields or null are therefore left unconstrained in v2.
 
 use serde_json::{Map, Value, json};
 
@@ -19,8 +19,8 @@ pub fn definitions(kind: &Kind, spec_version: SpecVersion) -> Map<String, Value>
     for (schema, name) in [(&mut object, kind.kind()), (&mut list, &*kind.list_kind())] {
         schema["x-kubernetes-group-version-kind"] =
             json!([{"group": kind.group(), "version": kind.version(), "kind": name}]);
-        let own = kind.rules().fields().into_iter().flatten();
-        let selectable: Vec<Value> = own
+        let fields = kind.rules().fields().into_iter().flatten();
+        let selectable: Vec<Value> = fields
             .filter(|field| !field.starts_with("metadata."))
             .map(|field| json!({ "fieldPath": field }))
             .collect();
@@ -44,13 +44,13 @@ fn object(kind: &Kind, spec_version: SpecVersion) -> Value {
     if spec_version == SpecVersion::V2 {
         simplify(&mut schema);
     }
-    embed(&mut schema, spec_version);
-    add_common(&mut schema);
+    expand_embedded_resources(&mut schema, spec_version);
+    add_standard_properties(&mut schema);
     schema
 }
 
 /// Adds the `apiVersion`, `kind` and `metadata` properties.
-fn add_common(schema: &mut Value) {
+fn add_standard_properties(schema: &mut Value) {
     let properties = child(schema, "properties");
     for (name, description) in [
         (
@@ -83,16 +83,19 @@ fn for_each_subschema(schema: &mut Value, visit: &mut dyn FnMut(&mut Value)) {
 }
 
 /// Adds the standard object fields to embedded resources and makes `apiVersion` and `kind` required.
-fn embed(schema: &mut Value, spec_version: SpecVersion) {
-    for_each_subschema(schema, &mut |inner| embed(inner, spec_version));
-    let open = spec_version == SpecVersion::V2 && schema[PRESERVE_UNKNOWN_FIELDS] == true;
-    if schema["x-kubernetes-embedded-resource"] != true || open {
+fn expand_embedded_resources(schema: &mut Value, spec_version: SpecVersion) {
+    for_each_subschema(schema, &mut |inner| {
+        expand_embedded_resources(inner, spec_version)
+    });
+    let preserves_unknown =
+        spec_version == SpecVersion::V2 && schema[PRESERVE_UNKNOWN_FIELDS] == true;
+    if schema["x-kubernetes-embedded-resource"] != true || preserves_unknown {
         return;
     }
-    add_common(schema);
+    add_standard_properties(schema);
     let mut required = schema["required"].as_array().cloned().unwrap_or_default();
     for name in ["kind", "apiVersion"] {
-        if !required.iter().any(|known| known == name) {
+        if !required.iter().any(|existing| existing == name) {
             required.push(name.into());
         }
     }
@@ -108,14 +111,14 @@ fn simplify(schema: &mut Value) {
         map.remove(junctor);
     }
     let nullable = map.remove("nullable") == Some(Value::Bool(true));
-    let open = map.get(PRESERVE_UNKNOWN_FIELDS) == Some(&Value::Bool(true));
-    if nullable || open {
+    let preserves_unknown = map.get(PRESERVE_UNKNOWN_FIELDS) == Some(&Value::Bool(true));
+    if nullable || preserves_unknown {
         map.remove("items");
         map.remove("properties");
     }
     let kind = map.get("type").and_then(Value::as_str);
     let bare = kind == Some("array") && !map.contains_key("items");
-    if nullable || bare || open && kind == Some("object") {
+    if nullable || bare || preserves_unknown && kind == Some("object") {
         map.remove("type");
     }
     let may_be_null = |schema: &Value| schema["nullable"] == true;
@@ -128,7 +131,7 @@ fn simplify(schema: &mut Value) {
         .collect();
     let all = map.get("additionalProperties").is_some_and(may_be_null);
     if let Some(Value::Array(required)) = map.get_mut("required") {
-        required.retain(|name| !all && !optional.iter().any(|known| name == known));
+        required.retain(|name| !all && !optional.iter().any(|existing| name == existing));
         if required.is_empty() {
             map.remove("required");
         }

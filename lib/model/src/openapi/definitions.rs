@@ -20,7 +20,7 @@ pub const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
 /// Returns the definitions of all built-in types, by name.
 pub fn definitions() -> Map<String, Value> {
     let kinds = &Kinds::built_in();
-    let mut definitions = described();
+    let mut definitions = upstream_definitions();
     for (name, schema) in [
         (
             "io.k8s.apimachinery.pkg.api.resource.Quantity",
@@ -44,14 +44,14 @@ pub fn definitions() -> Map<String, Value> {
         schema["description"] = description;
         definitions.insert(name.to_owned(), schema);
     }
-    for each in &tree().types {
-        if !each.description.is_empty() {
-            definitions.insert(each.name.to_owned(), from_type_table(kinds, each));
-        } else if !definitions.contains_key(each.name)
-            && let Some(current) = definitions.get(&each.name.replace(OLD_VERSION, ".v1."))
+    for api_type in &tree().types {
+        if !api_type.description.is_empty() {
+            definitions.insert(api_type.name.to_owned(), from_type_table(kinds, api_type));
+        } else if !definitions.contains_key(api_type.name)
+            && let Some(current) = definitions.get(&api_type.name.replace(OLD_VERSION, ".v1."))
         {
-            let schema = inherit_descriptions(from_type_table(kinds, each), current);
-            definitions.insert(each.name.to_owned(), schema);
+            let schema = inherit_descriptions(from_type_table(kinds, api_type), current);
+            definitions.insert(api_type.name.to_owned(), schema);
         }
     }
     for kind in kinds.all() {
@@ -60,12 +60,12 @@ pub fn definitions() -> Map<String, Value> {
     for (name, schema) in &mut definitions {
         extend(kinds, name, schema);
     }
-    describe_by_types(&mut definitions);
+    inherit_type_descriptions(&mut definitions);
     definitions
 }
 
 /// Gives fields that have no upstream description the description of their type.
-fn describe_by_types(definitions: &mut Map<String, Value>) {
+fn inherit_type_descriptions(definitions: &mut Map<String, Value>) {
     let types: Map<String, Value> = definitions
         .iter()
         .map(|(name, schema)| (format!("{V2_PREFIX}{name}"), schema["description"].clone()))
@@ -73,8 +73,8 @@ fn describe_by_types(definitions: &mut Map<String, Value>) {
     let schemas = definitions.values_mut();
     let properties = schemas.filter_map(|schema| schema.get_mut("properties")?.as_object_mut());
     for property in properties.flat_map(Map::values_mut) {
-        let of_type = property["$ref"].as_str().and_then(|name| types.get(name));
-        if let Some(text) = of_type.cloned()
+        let type_description = property["$ref"].as_str().and_then(|name| types.get(name));
+        if let Some(text) = type_description.cloned()
             && property["description"].is_null()
         {
             property["description"] = text;
@@ -94,12 +94,12 @@ fn inherit_descriptions(mut schema: Value, current: &Value) -> Value {
 }
 
 /// Builds the definition of a type from its entry in the type table.
-fn from_type_table(kinds: &Kinds, each: &Type) -> Value {
+fn from_type_table(kinds: &Kinds, api_type: &Type) -> Value {
     let mut properties = Map::new();
     let is_object = kinds
         .all()
         .iter()
-        .any(|kind| kind.openapi_name() == each.name);
+        .any(|kind| kind.openapi_name() == api_type.name);
     if is_object {
         for (name, description) in [
             (
@@ -114,12 +114,12 @@ fn from_type_table(kinds: &Kinds, each: &Type) -> Value {
             );
         }
     }
-    for field in json_fields(each) {
-        let one = schema_of(field);
+    for field in json_fields(api_type) {
+        let element = schema_of(field);
         let mut schema = match field.container {
-            Container::One => one,
-            Container::List => json!({"type": "array", "items": one}),
-            Container::Map => json!({"type": "object", "additionalProperties": one}),
+            Container::One => element,
+            Container::List => json!({"type": "array", "items": element}),
+            Container::Map => json!({"type": "object", "additionalProperties": element}),
         };
         let description = match field.description {
             "" => fallback_description(field.name),
@@ -131,8 +131,8 @@ fn from_type_table(kinds: &Kinds, each: &Type) -> Value {
         properties.insert(field.name.to_owned(), schema);
     }
     let mut schema =
-        json!({"description": each.description, "type": "object", "properties": properties});
-    let required: Vec<&str> = each
+        json!({"description": api_type.description, "type": "object", "properties": properties});
+    let required: Vec<&str> = api_type
         .fields
         .iter()
         .filter(|field| field.required)
@@ -158,8 +158,8 @@ fn fallback_description(field: &str) -> &'static str {
 }
 
 /// Returns the fields of a type as they appear in JSON, with inlined structs flattened.
-fn json_fields(each: &Type) -> Vec<&Field> {
-    let fields = each.fields.iter().flat_map(|field| match field.shape {
+fn json_fields(api_type: &Type) -> Vec<&Field> {
+    let fields = api_type.fields.iter().flat_map(|field| match field.shape {
         Shape::Struct(index) if field.inline => json_fields(&tree().types[index]),
         _ => vec![field],
     });
@@ -195,11 +195,11 @@ fn schema_of(field: &Field) -> Value {
 }
 
 /// Removes the type from v2 fields that also accept a legacy syntax, which old clients would otherwise reject.
-pub fn loosen(definitions: &mut Map<String, Value>) {
-    for each in &tree().types {
-        for field in each.fields.iter().filter(|field| field.loose) {
+pub fn untype_legacy_fields(definitions: &mut Map<String, Value>) {
+    for api_type in &tree().types {
+        for field in api_type.fields.iter().filter(|field| field.loose) {
             if let Some(schema) = definitions
-                .get_mut(each.name)
+                .get_mut(api_type.name)
                 .and_then(|schema| schema["properties"].get_mut(field.name))
             {
                 *schema = json!({"description": field.description, "x-kubernetes-preserve-unknown-fields": true});
@@ -209,7 +209,7 @@ pub fn loosen(definitions: &mut Map<String, Value>) {
 }
 
 /// Returns the upstream descriptions, types and required fields, which `build.rs` extracts from k8s-openapi.
-fn described() -> Map<String, Value> {
+fn upstream_definitions() -> Map<String, Value> {
     serde_json::from_str(include_str!(concat!(env!("OUT_DIR"), "/definitions.json")))
         .expect("build.rs writes JSON")
 }
@@ -283,8 +283,9 @@ fn extend(kinds: &Kinds, name: &str, schema: &mut Value) {
     };
     // k8s-openapi requires `name` in a `LocalObjectReference`, but Kubernetes does not.
     let reference = tree().index("io.k8s.api.core.v1.LocalObjectReference");
-    let refers = |field: &Field| field.inline && Some(field.shape) == reference.map(Shape::Struct);
-    if reference == Some(index) || tree().types[index].fields.iter().any(refers) {
+    let inlines_reference =
+        |field: &Field| field.inline && Some(field.shape) == reference.map(Shape::Struct);
+    if reference == Some(index) || tree().types[index].fields.iter().any(inlines_reference) {
         make_optional(schema, "name");
     }
     // Clients that merge lists locally need the default value of each list key.
@@ -389,15 +390,15 @@ mod tests {
 
     #[test]
     fn types_have_upstream_descriptions() {
-        let described = described();
-        for each in tree()
+        let described = upstream_definitions();
+        for api_type in tree()
             .types
             .iter()
-            .filter(|each| each.name.starts_with("io.k8s."))
+            .filter(|api_type| api_type.name.starts_with("io.k8s."))
         {
             // Protobuf-only types have no JSON definition.
-            if let Some(schema) = described.get(each.name) {
-                assert!(schema["description"].is_string(), "{}", each.name);
+            if let Some(schema) = described.get(api_type.name) {
+                assert!(schema["description"].is_string(), "{}", api_type.name);
             }
         }
         let container = &described["io.k8s.api.core.v1.Container"];

@@ -26,7 +26,7 @@ fn put_strings(out: &mut Vec<u8>, number: u32, value: Option<&Value>) {
 }
 
 /// Encodes the `name` and `value` of one of gnostic's `Named*` messages.
-fn named(name: &str, value: &[u8]) -> Vec<u8> {
+fn named_message(name: &str, value: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes(&mut out, 1, name.as_bytes());
     put_bytes(&mut out, 2, value);
@@ -37,7 +37,7 @@ fn put_extensions(out: &mut Vec<u8>, number: u32, map: &Map<String, Value>) {
     for (name, value) in map.iter().filter(|(name, _)| name.starts_with("x-")) {
         let mut any = Vec::new();
         put_bytes(&mut any, 2, format!("{value}\n").as_bytes());
-        put_bytes(out, number, &named(name, &any));
+        put_bytes(out, number, &named_message(name, &any));
     }
 }
 
@@ -47,20 +47,24 @@ fn entries(value: Option<&Value>) -> impl Iterator<Item = (&String, &Map<String,
 }
 
 /// Encodes the document. Each chunk contains some of its paths and definitions.
-pub fn document(about: &Value, chunks: impl Iterator<Item = Value>) -> Vec<u8> {
+pub fn document(document_info: &Value, chunks: impl Iterator<Item = Value>) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes(&mut out, 1, b"2.0");
     let mut info = Vec::new();
-    put_string(&mut info, 1, about.get("title"));
-    put_string(&mut info, 2, about.get("version"));
+    put_string(&mut info, 1, document_info.get("title"));
+    put_string(&mut info, 2, document_info.get("version"));
     put_bytes(&mut out, 2, &info);
     let (mut paths, mut definitions) = (Vec::new(), Vec::new());
     for chunk in chunks {
         for (path, item) in entries(chunk.get("paths")) {
-            put_bytes(&mut paths, 2, &named(path, &path_item(item)));
+            put_bytes(&mut paths, 2, &named_message(path, &path_item(item)));
         }
         for (name, definition) in entries(chunk.get("definitions")) {
-            put_bytes(&mut definitions, 1, &named(name, &schema(definition)));
+            put_bytes(
+                &mut definitions,
+                1,
+                &named_message(name, &schema(definition)),
+            );
         }
     }
     put_bytes(&mut out, 8, &paths);
@@ -102,7 +106,7 @@ fn operation(operation: &Map<String, Value>) -> Vec<u8> {
         }
         let mut value = Vec::new();
         put_bytes(&mut value, 1, &body);
-        put_bytes(&mut responses, 1, &named(code, &value));
+        put_bytes(&mut responses, 1, &named_message(code, &value));
     }
     put_bytes(&mut out, 9, &responses);
     put_extensions(&mut out, 13, operation);
@@ -184,7 +188,7 @@ fn schema(map: &Map<String, Value>) -> Vec<u8> {
     if map.contains_key("properties") {
         let mut properties = Vec::new();
         for (name, property) in entries(map.get("properties")) {
-            put_bytes(&mut properties, 1, &named(name, &schema(property)));
+            put_bytes(&mut properties, 1, &named_message(name, &schema(property)));
         }
         put_bytes(&mut out, 25, &properties);
     }

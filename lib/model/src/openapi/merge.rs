@@ -13,23 +13,23 @@ const DEFINITIONS: &[u8] = b"},\"definitions\":{";
 
 /// Returns [`v2`] merged with the paths and definitions of aggregated API servers.
 pub fn v2_with(kinds: &Kinds, others: &[Value]) -> Document {
-    let own = v2(kinds);
+    let local = v2(kinds);
     if others.is_empty() {
-        return own;
+        return local;
     }
-    let middle = own
+    let middle = local
         .bytes
         .windows(DEFINITIONS.len())
         .position(|it| it == DEFINITIONS);
     let Some(middle) = middle else {
-        return own;
+        return local;
     };
-    let mut text = own.bytes[..middle].to_vec();
+    let mut text = local.bytes[..middle].to_vec();
     let others: Vec<Value> = others.iter().map(without_built_in).collect();
     for other in &others {
         add_entries(&mut text, &other["paths"]);
     }
-    let definitions = &own.bytes[middle..];
+    let definitions = &local.bytes[middle..];
     text.extend_from_slice(definitions.strip_suffix(b"}}").unwrap_or(definitions));
     for other in &others {
         add_entries(&mut text, &other["definitions"]);
@@ -43,13 +43,13 @@ pub fn v2_with(kinds: &Kinds, others: &[Value]) -> Document {
 
 /// Returns [`v2_protobuf`] merged with the paths and definitions of aggregated API servers.
 pub fn v2_protobuf_with(kinds: &Kinds, others: &[Value]) -> Arc<[u8]> {
-    let own = v2_protobuf(kinds);
+    let local = v2_protobuf(kinds);
     if others.is_empty() {
-        return own;
+        return local;
     }
     // Protobuf decoders merge concatenated messages.
     let others = gnostic::document(&info(), others.iter().map(without_built_in));
-    [&own[..], &others].concat().into()
+    [&local[..], &others].concat().into()
 }
 
 /// Returns an aggregated API server's paths and those of its definitions that are not built in.
@@ -84,12 +84,12 @@ mod tests {
         let read =
             |document: &Document| -> Value { serde_json::from_slice(&document.bytes).unwrap() };
         let joined = read(&v2_with(&kinds, std::slice::from_ref(&other)));
-        let own = read(&v2(&kinds));
+        let local = read(&v2(&kinds));
         let sizes = |document: &Value| {
             ["paths", "definitions"].map(|field| document[field].as_object().unwrap().len())
         };
-        assert_eq!(sizes(&joined), sizes(&own).map(|size| size + 1));
-        assert_eq!(joined["definitions"][&meta], own["definitions"][&meta]);
+        assert_eq!(sizes(&joined), sizes(&local).map(|size| size + 1));
+        assert_eq!(joined["definitions"][&meta], local["definitions"][&meta]);
         assert!(joined["paths"].get("/apis/example.com/v1/tabs").is_some());
         let protobuf = v2_protobuf_with(&kinds, &[other]);
         assert!(protobuf.starts_with(&v2_protobuf(&kinds)));

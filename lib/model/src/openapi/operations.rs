@@ -128,7 +128,7 @@ struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    fn of(
+    fn new(
         kind: &'a Kind,
         method: &'static str,
         action: &'static str,
@@ -191,7 +191,7 @@ fn kind_paths(kind: &Kind) -> Vec<(String, Vec<Operation<'_>>)> {
     };
     let list = || Operation {
         response: kind.list_openapi_name(),
-        ..Operation::of(kind, "get", "list", &LIST)
+        ..Operation::new(kind, "get", "list", &LIST)
     };
     let mut in_collection = Vec::new();
     if kind.has_verb("list") {
@@ -200,14 +200,14 @@ fn kind_paths(kind: &Kind) -> Vec<(String, Vec<Operation<'_>>)> {
     if kind.has_verb("create") {
         in_collection.push(Operation {
             body: Some(kind.openapi_name()),
-            ..Operation::of(kind, "post", "post", &WRITE)
+            ..Operation::new(kind, "post", "post", &WRITE)
         });
     }
     if kind.has_verb("deletecollection") {
         in_collection.push(Operation {
             body: Some(format!("{META}DeleteOptions")),
             response: format!("{META}Status"),
-            ..Operation::of(kind, "delete", "deletecollection", &DELETE)
+            ..Operation::new(kind, "delete", "deletecollection", &DELETE)
         });
     }
     let mut paths = vec![(collection.clone(), in_collection)];
@@ -229,7 +229,7 @@ fn kind_paths(kind: &Kind) -> Vec<(String, Vec<Operation<'_>>)> {
             let gvk = kind.subresource_gvk(part);
             let mut operations = item_operations(kind, part.verbs, gvk, definition.clone());
             if part.verbs.contains(&"create") {
-                let post = Operation::of(kind, "post", "post", &WRITE);
+                let post = Operation::new(kind, "post", "post", &WRITE);
                 operations.push(Operation {
                     body: Some(definition.clone()),
                     response: definition,

@@ -13,7 +13,7 @@ pub(crate) enum Fields<'a> {
     /// No schema: maps merge field by field, and lists are replaced.
     Unknown,
     /// The fields of the built-in type at this index.
-    Of(usize),
+    BuiltIn(usize),
     /// A map with arbitrary keys, such as labels, whose values all have this shape.
     Entries(tree::Shape),
     /// The properties of a CRD schema.
@@ -36,14 +36,14 @@ pub(crate) enum Shape<'a> {
 /// The schema of an associative list (`x-kubernetes-list-type: map`).
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum List<'a> {
-    Of(&'static Field),
+    BuiltIn(&'static Field),
     Custom(&'a Structural),
 }
 
 impl<'a> List<'a> {
     pub fn keys(self) -> Vec<&'a str> {
         match self {
-            List::Of(field) => field.keys.clone(),
+            List::BuiltIn(field) => field.keys.clone(),
             List::Custom(schema) => schema.keys.iter().map(String::as_str).collect(),
         }
     }
@@ -51,7 +51,7 @@ impl<'a> List<'a> {
     /// Returns the default value of a list key, for items that omit it.
     pub fn default_key(self, name: &str) -> Option<Value> {
         match self {
-            List::Of(_) => default_key(name).map(Value::from),
+            List::BuiltIn(_) => default_key(name).map(Value::from),
             List::Custom(schema) => schema.items.as_ref()?.child(name)?.default.clone(),
         }
     }
@@ -59,7 +59,7 @@ impl<'a> List<'a> {
     /// Returns the shape of the list's items.
     pub fn item(self) -> Option<Shape<'a>> {
         match self {
-            List::Of(field) => single(field.shape),
+            List::BuiltIn(field) => single(field.shape),
             List::Custom(schema) => schema.items.as_deref().and_then(custom),
         }
     }
@@ -79,7 +79,7 @@ pub(crate) enum Patch {
 /// Returns the top-level fields of a kind.
 pub(crate) fn root(kind: &Kind) -> Fields<'_> {
     match kind.schema() {
-        Schema::Type(index) => Fields::Of(index),
+        Schema::Type(index) => Fields::BuiltIn(index),
         Schema::Structural(schema) => Fields::Custom(schema),
         Schema::Unknown => Fields::Unknown,
     }
@@ -87,7 +87,7 @@ pub(crate) fn root(kind: &Kind) -> Fields<'_> {
 
 fn find(fields: Fields<'_>, name: &str) -> Option<&'static Field> {
     match fields {
-        Fields::Of(owner) => tree().field(owner, name),
+        Fields::BuiltIn(owner) => tree().field(owner, name),
         Fields::Unknown | Fields::Entries(_) | Fields::Custom(_) => None,
     }
 }
@@ -101,7 +101,7 @@ pub(crate) fn is_replaced(fields: Fields<'_>, name: &str) -> bool {
 fn single(shape: tree::Shape) -> Option<Shape<'static>> {
     match shape {
         tree::Shape::Struct(index) if tree().types[index].atomic => Some(Shape::Atomic),
-        tree::Shape::Struct(index) => Some(Shape::Map(Fields::Of(index))),
+        tree::Shape::Struct(index) => Some(Shape::Map(Fields::BuiltIn(index))),
         _ => None,
     }
 }
@@ -122,7 +122,7 @@ fn custom(schema: &Structural) -> Option<Shape<'_>> {
 /// Returns the shape of `ObjectMeta`, which custom resources share with built-in kinds.
 fn metadata() -> Option<Shape<'static>> {
     let index = tree().index("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta")?;
-    Some(Shape::Map(Fields::Of(index)))
+    Some(Shape::Map(Fields::BuiltIn(index)))
 }
 
 /// Returns the server-side apply shape of a field, or `None` if it has no specific shape.
@@ -135,14 +135,14 @@ pub(crate) fn field<'a>(fields: Fields<'a>, name: &str) -> Option<Shape<'a>> {
                 _ => schema.child(name).and_then(custom),
             };
         }
-        Fields::Unknown | Fields::Of(_) => {}
+        Fields::Unknown | Fields::BuiltIn(_) => {}
     }
     let field = find(fields, name)?;
     match (field.container, field.merge) {
         (Container::One, _) => single(field.shape),
         (Container::Map, Merge::Atomic) => Some(Shape::Atomic),
         (Container::Map, _) => Some(Shape::Map(Fields::Entries(field.shape))),
-        (Container::List, Merge::ByKeys) => Some(Shape::Items(List::Of(field))),
+        (Container::List, Merge::ByKeys) => Some(Shape::Items(List::BuiltIn(field))),
         (Container::List, Merge::Set) => Some(Shape::Set),
         (Container::List, _) => None,
     }
@@ -155,14 +155,14 @@ fn default_key(name: &str) -> Option<&'static str> {
 
 /// Returns the fields of a value or of a list's items for strategic merge patch, which also merges into atomic structs.
 pub(crate) fn patched_fields(fields: Fields<'_>, name: &str) -> Fields<'static> {
-    let of = |shape| match shape {
-        tree::Shape::Struct(index) => Fields::Of(index),
+    let fields_of = |shape| match shape {
+        tree::Shape::Struct(index) => Fields::BuiltIn(index),
         _ => Fields::Unknown,
     };
     match (fields, find(fields, name)) {
-        (Fields::Entries(shape), _) => of(shape),
+        (Fields::Entries(shape), _) => fields_of(shape),
         (_, Some(field)) if field.container == Container::Map => Fields::Entries(field.shape),
-        (_, Some(field)) => of(field.shape),
+        (_, Some(field)) => fields_of(field.shape),
         (_, None) => Fields::Unknown,
     }
 }
@@ -211,7 +211,7 @@ mod tests {
         ));
         assert!(matches!(
             patched_fields(spread, "labelSelector"),
-            Fields::Of(_)
+            Fields::BuiltIn(_)
         ));
         assert!(matches!(
             patched_list(at(&["metadata"]), "finalizers"),
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn protocol_is_a_list_key_only_for_ports() {
-        for list in tree().types.iter().flat_map(|each| &each.fields) {
+        for list in tree().types.iter().flat_map(|api_type| &api_type.fields) {
             let by_protocol = list.keys.iter().any(|key| default_key(key).is_some());
             assert!(!by_protocol || list.name == "ports", "{}", list.name);
         }

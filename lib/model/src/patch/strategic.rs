@@ -17,15 +17,15 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ELEMENT_ORDER: &str = "$setElementOrder/";
 
-/// Maximum bytes of keys that a patch may read from existing lists. This comfortably allows three passes over the
-/// largest object; only a patch that repeats a merge key reads a list more often.
+/// Maximum total bytes of merge keys that a patch may read from existing lists. This allows three passes over the
+/// largest object with room to spare. A list is read more often only if the patch repeats a merge key.
 const MAX_INDEXED_BYTES: usize = 6 * 1024 * 1024;
 
 /// Counts the bytes of keys read from existing lists.
 #[derive(Default)]
-pub(super) struct Indexed(Cell<usize>);
+pub(super) struct KeyBudget(Cell<usize>);
 
-impl Indexed {
+impl KeyBudget {
     /// Returns the [`identity`] of each item of an existing list.
     fn identities(&self, items: &[Value], key: Option<&str>) -> Result<Vec<String>, Status> {
         let all: Vec<String> = items.iter().map(|item| identity(item, key)).collect();
@@ -33,8 +33,8 @@ impl Indexed {
         self.0.set(self.0.get() + bytes);
         if self.0.get() > MAX_INDEXED_BYTES {
             return Err(Status::limit_exceeded(format!(
-                "the strategic merge patch reads more than the limit of {MAX_INDEXED_BYTES} bytes of list keys; name each \
-                 list item only once"
+                "the strategic merge patch reads more than the limit of {MAX_INDEXED_BYTES} bytes of list keys; \
+                 specify each list item only once"
             )));
         }
         Ok(all)
@@ -50,12 +50,12 @@ fn positions(identities: impl IntoIterator<Item = String>) -> BTreeMap<String, u
     positions
 }
 
-/// Merges a patch into a map whose fields have these shapes.
+/// Merges a patch into a map whose schema is `fields`.
 pub(super) fn merge_map(
     mut original: Map<String, Value>,
     patch: &Map<String, Value>,
     fields: Fields<'_>,
-    indexed: &Indexed,
+    budget: &KeyBudget,
 ) -> Result<Map<String, Value>, Status> {
     match patch.get(DIRECTIVE) {
         None => {}
@@ -67,20 +67,20 @@ pub(super) fn merge_map(
         Some(other) => return Err(unknown_directive(other)),
     }
     retain_keys(&mut original, patch)?;
-    let orders = orders(&original, patch, fields, indexed)?;
+    let orders = orders(&original, patch, fields, budget)?;
     for (name, value) in patch {
         if let Some(list) = name.strip_prefix(DELETE_FROM) {
-            delete_primitives(&mut original, list, value, indexed)?;
+            delete_primitives(&mut original, list, value, budget)?;
         } else if let Some(list) = name.strip_prefix(ELEMENT_ORDER) {
             // Only validate here. The list is merged under its own name, and ordering is applied last.
             check_order(patch, list, value, fields)?;
         } else if name != DIRECTIVE && name != RETAIN_KEYS {
-            merge_field(&mut original, name, value, fields, indexed)?;
+            merge_field(&mut original, name, value, fields, budget)?;
         }
     }
     for order in orders {
         if let Some(Value::Array(items)) = original.get_mut(order.list) {
-            *items = order.arrange(std::mem::take(items));
+            *items = order.sort(std::mem::take(items));
         }
     }
     Ok(original)
@@ -91,7 +91,7 @@ fn merge_field(
     name: &str,
     value: &Value,
     fields: Fields<'_>,
-    indexed: &Indexed,
+    budget: &KeyBudget,
 ) -> Result<(), Status> {
     if value.is_null() {
         original.remove(name);
@@ -105,13 +105,13 @@ fn merge_field(
             before,
             patch,
             shape::patched_fields(fields, name),
-            indexed,
+            budget,
         )?),
         (Some(Value::Array(before)), Value::Array(patch)) => Value::Array(merge_list(
             before,
             patch,
             shape::patched_list(fields, name),
-            indexed,
+            budget,
         )?),
         (_, value) => strip_directives(value),
     };
@@ -131,12 +131,12 @@ fn merge_list(
     original: Vec<Value>,
     patch: &[Value],
     strategy: Patch,
-    indexed: &Indexed,
+    budget: &KeyBudget,
 ) -> Result<Vec<Value>, Status> {
     match strategy {
-        Patch::ByKey(key, fields) => merge_items(original, patch, key, fields, indexed),
+        Patch::ByKey(key, fields) => merge_items(original, patch, key, fields, budget),
         Patch::Add => {
-            let mut present = BTreeSet::from_iter(indexed.identities(&original, None)?);
+            let mut present = BTreeSet::from_iter(budget.identities(&original, None)?);
             let mut merged = original;
             for value in patch {
                 if present.insert(identity(value, None)) {
@@ -158,7 +158,7 @@ fn merge_items(
     patch: &[Value],
     key: &str,
     item_fields: Fields<'_>,
-    indexed: &Indexed,
+    budget: &KeyBudget,
 ) -> Result<Vec<Value>, Status> {
     let mut deleted = BTreeSet::new();
     let mut additions: Vec<&Map<String, Value>> = Vec::new();
@@ -191,7 +191,7 @@ fn merge_items(
             .map(|item| Value::Object(strip_map_directives(item)))
             .collect());
     }
-    let (identities, mut merged): (Vec<String>, Vec<Value>) = indexed
+    let (identities, mut merged): (Vec<String>, Vec<Value>) = budget
         .identities(&original, Some(key))?
         .into_iter()
         .zip(original)
@@ -199,15 +199,15 @@ fn merge_items(
         .unzip();
     let mut positions = positions(identities);
     for item in additions {
-        let wanted = key_of(item, key)?.to_string();
-        let position = positions.get(&wanted).copied();
+        let requested = key_of(item, key)?.to_string();
+        let position = positions.get(&requested).copied();
         match position.map(|index| (index, merged[index].take())) {
             Some((index, Value::Object(existing))) => {
-                merged[index] = Value::Object(merge_map(existing, item, item_fields, indexed)?);
+                merged[index] = Value::Object(merge_map(existing, item, item_fields, budget)?);
             }
             Some((index, _)) => merged[index] = Value::Object(strip_map_directives(item)),
             None => {
-                positions.insert(wanted, merged.len());
+                positions.insert(requested, merged.len());
                 merged.push(Value::Object(strip_map_directives(item)));
             }
         }
@@ -252,16 +252,16 @@ fn retain_keys(
 fn delete_primitives(
     original: &mut Map<String, Value>,
     list: &str,
-    unwanted: &Value,
-    indexed: &Indexed,
+    to_delete: &Value,
+    budget: &KeyBudget,
 ) -> Result<(), Status> {
-    let unwanted = unwanted
+    let to_delete = to_delete
         .as_array()
         .ok_or_else(|| Status::bad_request("invalid patch format of primitive list"))?;
     if let Some(Value::Array(items)) = original.get_mut(list) {
-        let unwanted: BTreeSet<String> = unwanted.iter().map(|it| identity(it, None)).collect();
-        let mut identities = indexed.identities(items, None)?.into_iter();
-        items.retain(|_| identities.next().is_some_and(|it| !unwanted.contains(&it)));
+        let to_delete: BTreeSet<String> = to_delete.iter().map(|it| identity(it, None)).collect();
+        let mut identities = budget.identities(items, None)?.into_iter();
+        items.retain(|_| identities.next().is_some_and(|it| !to_delete.contains(&it)));
     }
     Ok(())
 }
@@ -306,14 +306,14 @@ fn orders<'a>(
     original: &Map<String, Value>,
     patch: &'a Map<String, Value>,
     fields: Fields<'_>,
-    indexed: &Indexed,
+    budget: &KeyBudget,
 ) -> Result<Vec<Order<'a>>, Status> {
-    let order = |(name, wanted): (&'a String, &'a Value)| {
-        let wanted = wanted.as_array()?;
+    let order = |(name, requested): (&'a String, &'a Value)| {
+        let requested = requested.as_array()?;
         let list = match name.strip_prefix(ELEMENT_ORDER) {
             Some(list) => list,
             None if patch.contains_key(&format!("{ELEMENT_ORDER}{name}"))
-                || wanted.iter().any(|item| item[DIRECTIVE] == "replace")
+                || requested.iter().any(|item| item[DIRECTIVE] == "replace")
                 || matches!(shape::patched_list(fields, name), Patch::Replace) =>
             {
                 return None;
@@ -321,11 +321,11 @@ fn orders<'a>(
             None => name.as_str(),
         };
         let key = merge_key(fields, list);
-        let before = indexed.identities(original.get(list)?.as_array()?, key);
+        let before = budget.identities(original.get(list)?.as_array()?, key);
         Some(before.map(|before| Order {
             list,
             key,
-            desired: wanted,
+            desired: requested,
             before: positions(before),
         }))
     };
@@ -335,28 +335,28 @@ fn orders<'a>(
 impl Order<'_> {
     /// Sorts the merged items. An item that the patch does not mention stays ahead of the mentioned items that it
     /// preceded. New items are placed as early as possible.
-    fn arrange(&self, items: Vec<Value>) -> Vec<Value> {
-        let mut arranged = Vec::with_capacity(items.len());
-        let (mut named, mut others) = (Vec::new(), Vec::new());
+    fn sort(&self, items: Vec<Value>) -> Vec<Value> {
+        let mut sorted = Vec::with_capacity(items.len());
+        let (mut mentioned, mut others) = (Vec::new(), Vec::new());
         let ranks = positions(self.desired.iter().map(|it| identity(it, self.key)));
         for item in items {
-            let own = identity(&item, self.key);
-            let position = self.before.get(&own).copied();
-            match ranks.get(&own).copied() {
-                Some(rank) => named.push((rank, position, item)),
+            let item_identity = identity(&item, self.key);
+            let position = self.before.get(&item_identity).copied();
+            match ranks.get(&item_identity).copied() {
+                Some(rank) => mentioned.push((rank, position, item)),
                 None => others.push((position, item)),
             }
         }
-        named.sort_by_key(|(rank, ..)| *rank);
+        mentioned.sort_by_key(|(rank, ..)| *rank);
         let mut others = others.into_iter().peekable();
-        for (_, position, item) in named {
+        for (_, position, item) in mentioned {
             while let Some((_, other)) = others.next_if(|(other, _)| *other < position) {
-                arranged.push(other);
+                sorted.push(other);
             }
-            arranged.push(item);
+            sorted.push(item);
         }
-        arranged.extend(others.map(|(_, item)| item));
-        arranged
+        sorted.extend(others.map(|(_, item)| item));
+        sorted
     }
 }
 

@@ -67,7 +67,7 @@ fn message_into(
 
 fn decode_field(
     field: &Field,
-    empty: Zero,
+    zero_kind: Zero,
     raw: Raw<'_>,
     depth: usize,
     map: &mut Map<String, Value>,
@@ -78,7 +78,7 @@ fn decode_field(
             let value = single(field.shape, raw, depth).map_err(with_field_name)?;
             // The protobuf encoding includes every non-pointer Go field, even zero values that JSON omits.
             let omitted =
-                value.is_null() || empty == Zero::Omitted && zeros::is_zero(field, &value);
+                value.is_null() || zero_kind == Zero::Omitted && zeros::is_zero(field, &value);
             if !omitted {
                 map.insert(field.name.to_owned(), value);
             }
@@ -141,13 +141,13 @@ fn zero(shape: Shape) -> Value {
 }
 
 /// Converts a double as Go's JSON encoder does: integral values have no fractional part.
-fn double(given: f64) -> Value {
+fn double(number: f64) -> Value {
     /// 2^53: above this, a double cannot represent every integer.
     const EXACT: f64 = 9_007_199_254_740_992.0;
-    if given.fract() == 0.0 && given.abs() < EXACT {
-        return (given as i64).into();
+    if number.fract() == 0.0 && number.abs() < EXACT {
+        return (number as i64).into();
     }
-    Number::from_f64(given).map_or(Value::Null, Value::Number)
+    Number::from_f64(number).map_or(Value::Null, Value::Number)
 }
 
 fn single(shape: Shape, raw: Raw<'_>, depth: usize) -> Result<Value, String> {

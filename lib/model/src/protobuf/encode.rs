@@ -70,11 +70,15 @@ fn put_single(out: &mut Vec<u8>, number: u32, shape: Shape, value: &Value) -> Re
     match (shape, value) {
         (Shape::String, Value::String(text)) => wire::put_bytes(out, number, text.as_bytes()),
         (Shape::Bool, Value::Bool(flag)) => wire::put_number(out, number, i64::from(*flag)),
-        (Shape::Int32 | Shape::Int64, Value::Number(given)) => {
-            wire::put_number(out, number, given.as_i64().ok_or("number out of range")?);
+        (Shape::Int32 | Shape::Int64, Value::Number(json_number)) => {
+            wire::put_number(
+                out,
+                number,
+                json_number.as_i64().ok_or("number out of range")?,
+            );
         }
-        (Shape::Double, Value::Number(given)) => {
-            wire::put_double(out, number, given.as_f64().unwrap_or(0.0))
+        (Shape::Double, Value::Number(json_number)) => {
+            wire::put_double(out, number, json_number.as_f64().unwrap_or(0.0))
         }
         (Shape::Bytes, Value::String(text)) => {
             let bytes = BASE64.decode(text).map_err(|error| error.to_string())?;
@@ -88,11 +92,11 @@ fn put_single(out: &mut Vec<u8>, number: u32, shape: Shape, value: &Value) -> Re
             wire::put_number(inner, 2, 0);
             wire::put_bytes(inner, 3, text.as_bytes());
         }),
-        (Shape::IntOrString, Value::Number(given)) => {
-            let given = given.as_i64().ok_or("number out of range")?;
+        (Shape::IntOrString, Value::Number(json_number)) => {
+            let json_number = json_number.as_i64().ok_or("number out of range")?;
             nested(out, number, |inner| {
                 wire::put_number(inner, 1, 0);
-                wire::put_number(inner, 2, given);
+                wire::put_number(inner, 2, json_number);
                 wire::put_bytes(inner, 3, b"");
             });
         }
@@ -119,15 +123,15 @@ fn put_single(out: &mut Vec<u8>, number: u32, shape: Shape, value: &Value) -> Re
         (Shape::Struct(index), Value::Object(map)) => {
             wire::put_bytes(out, number, &message(index, map)?)
         }
-        (Shape::Or(index, instead), value) => {
+        (Shape::Or(index, alternative), value) => {
             let mut inner = Vec::new();
-            match (instead, value) {
+            match (alternative, value) {
                 (Alternative::Bool, Value::Bool(_)) => {
                     put_single(&mut inner, 1, Shape::Bool, value)?
                 }
                 (Alternative::Bool, _) => put_single(&mut inner, 2, Shape::Struct(index), value)?,
                 (_, Value::Array(items)) => {
-                    let shape = match instead {
+                    let shape = match alternative {
                         Alternative::List => Shape::Struct(index),
                         _ => Shape::String,
                     };

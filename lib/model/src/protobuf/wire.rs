@@ -11,7 +11,8 @@ pub enum Raw<'a> {
 }
 
 impl<'a> Raw<'a> {
-    /// Names the wire type without the value, which can be as long as the request.
+    /// Returns the name of the wire type, for error messages. The value is left out because it can be as long as the
+    /// request.
     pub fn wire_type(self) -> &'static str {
         match self {
             Raw::Varint(_) => "varint",
@@ -98,12 +99,12 @@ impl<'a> Fields<'a> {
     }
 
     fn take(&mut self, length: usize) -> Result<&'a [u8], String> {
-        let (taken, rest) = self
+        let (bytes, rest) = self
             .rest
             .split_at_checked(length)
             .ok_or("protobuf: unexpected EOF")?;
         self.rest = rest;
-        Ok(taken)
+        Ok(bytes)
     }
 
     fn array<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], String> {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
 
 use super::read;
 
-/// The supported scopes. Only `PriorityClass` takes values; the others match or do not.
+/// The supported scopes. Only `PriorityClass` takes values; the others are boolean conditions on the pod.
 pub(crate) const SCOPES: [&str; 6] = [
     "BestEffort",
     "CrossNamespacePodAffinity",
@@ -21,20 +21,22 @@ pub(super) fn has_any(spec: &ResourceQuotaSpec) -> bool {
     spec.scopes
         .as_ref()
         .is_some_and(|scopes| !scopes.is_empty())
-        || selected(spec).next().is_some()
+        || selector_requirements(spec).next().is_some()
 }
 
 pub(super) fn matches_pod(spec: &ResourceQuotaSpec, pod: &Pod) -> bool {
-    let Some(own) = &pod.spec else { return false };
-    let exists = |scope: &String| in_scope(own, scope, "Exists", &[]);
+    let Some(pod_spec) = &pod.spec else {
+        return false;
+    };
+    let exists = |scope: &String| in_scope(pod_spec, scope, "Exists", &[]);
     spec.scopes.iter().flatten().all(exists)
-        && selected(spec).all(|it| {
+        && selector_requirements(spec).all(|it| {
             let values = it.values.as_deref().unwrap_or_default();
-            in_scope(own, &it.scope_name, &it.operator, values)
+            in_scope(pod_spec, &it.scope_name, &it.operator, values)
         })
 }
 
-fn selected(spec: &ResourceQuotaSpec) -> impl Iterator<Item = &Requirement> {
+fn selector_requirements(spec: &ResourceQuotaSpec) -> impl Iterator<Item = &Requirement> {
     let selector = spec.scope_selector.as_ref();
     selector
         .and_then(|selector| selector.match_expressions.as_ref())
@@ -95,20 +97,21 @@ fn has_cross_namespace_affinity(pod: &PodSpec) -> bool {
     let Some(affinity) = &pod.affinity else {
         return false;
     };
-    let with = affinity.pod_affinity.as_ref().map(|it| {
+    let affinity_terms = affinity.pod_affinity.as_ref().map(|it| {
         (
             &it.required_during_scheduling_ignored_during_execution,
             &it.preferred_during_scheduling_ignored_during_execution,
         )
     });
-    let without = affinity.pod_anti_affinity.as_ref().map(|it| {
+    let anti_affinity_terms = affinity.pod_anti_affinity.as_ref().map(|it| {
         (
             &it.required_during_scheduling_ignored_during_execution,
             &it.preferred_during_scheduling_ignored_during_execution,
         )
     });
-    with.into_iter()
-        .chain(without)
+    affinity_terms
+        .into_iter()
+        .chain(anti_affinity_terms)
         .any(|(required, preferred)| {
             required.iter().flatten().any(is_cross_namespace)
                 || preferred

@@ -27,36 +27,36 @@ fn pod_usage_is_its_peak_requirement() {
     let pod = json!({"metadata": {}, "spec": {
         "initContainers": [sidecar, container("prepare", "900m")],
         "containers": [container("a", "300m"), container("b", "200m")]}});
-    let wanted = [
+    let amounts = [
         ("count/pods", "1"),
         ("cpu", "1"),
         ("limits.cpu", "3"),
         ("pods", "1"),
         ("requests.cpu", "1"),
     ];
-    assert_eq!(used(kinds::POD, pod.clone()), expected(&wanted));
+    assert_eq!(used(kinds::POD, pod.clone()), expected(&amounts));
     // A terminated pod still counts as an object.
-    let mut ended = pod.clone();
-    ended["status"] = json!({"phase": "Succeeded"});
-    assert_eq!(used(kinds::POD, ended), expected(&wanted[..1]));
+    let mut terminated = pod.clone();
+    terminated["status"] = json!({"phase": "Succeeded"});
+    assert_eq!(used(kinds::POD, terminated), expected(&amounts[..1]));
     let mut stuck = pod;
     stuck["metadata"] =
         json!({"deletionTimestamp": "2025-12-31T23:00:00Z", "deletionGracePeriodSeconds": 30});
-    assert_eq!(used(kinds::POD, stuck), expected(&wanted[..1]));
+    assert_eq!(used(kinds::POD, stuck), expected(&amounts[..1]));
 }
 
 #[test]
 fn services_and_claims_are_counted_by_type_and_class() {
     let service = json!({"spec": {"type": "LoadBalancer", "ports": [{"port": 80}, {"port": 443}]}});
-    let wanted = [
+    let amounts = [
         ("count/services", "1"),
         ("services", "1"),
         ("services.loadbalancers", "1"),
         ("services.nodeports", "2"),
     ];
-    assert_eq!(used(kinds::SERVICE, service), expected(&wanted));
+    assert_eq!(used(kinds::SERVICE, service), expected(&amounts));
     let claim = json!({"spec": {"storageClassName": "fast", "resources": {"requests": {"storage": "2Gi"}}}});
-    let wanted = [
+    let amounts = [
         ("count/persistentvolumeclaims", "1"),
         (
             "fast.storageclass.storage.k8s.io/persistentvolumeclaims",
@@ -68,7 +68,7 @@ fn services_and_claims_are_counted_by_type_and_class() {
     ];
     assert_eq!(
         used(kinds::PERSISTENT_VOLUME_CLAIM, claim),
-        expected(&wanted)
+        expected(&amounts)
     );
 }
 
@@ -122,8 +122,8 @@ fn scopes_select_pods() {
     ] {
         assert_eq!(selects(&quota, Subject::Pod(&plain)), of_plain, "{quota:?}");
         assert_eq!(selects(&quota, Subject::Pod(&gold)), of_gold, "{quota:?}");
-        let free = quota == ResourceQuotaSpec::default();
-        assert_eq!(selects(&quota, Subject::Other), free);
+        let is_unscoped = quota == ResourceQuotaSpec::default();
+        assert_eq!(selects(&quota, Subject::Other), is_unscoped);
     }
 }
 

@@ -64,9 +64,9 @@ fn checked_args(plugin: &str, args: &Value) -> Result<Value, String> {
     };
     let kind = format!("{plugin}Args");
     for (field, expected) in [("apiVersion", API_VERSION), ("kind", kind.as_str())] {
-        let given = text(&args, field);
-        if ![expected, ""].contains(&given) {
-            return Err(format!("{field} is {given:?} and must be {expected:?}"));
+        let specified = text(&args, field);
+        if ![expected, ""].contains(&specified) {
+            return Err(format!("{field} is {specified:?} and must be {expected:?}"));
         }
     }
     let definition = format!("{PACKAGE}{kind}");
@@ -98,10 +98,10 @@ fn apply(
             }
         }
         _ => {
-            let given = args.as_object().into_iter().flatten();
-            let mut given =
-                given.filter(|(field, _)| !["apiVersion", "kind"].contains(&field.as_str()));
-            if given.next().is_some() {
+            let specified = args.as_object().into_iter().flatten();
+            let mut specified =
+                specified.filter(|(field, _)| !["apiVersion", "kind"].contains(&field.as_str()));
+            if specified.next().is_some() {
                 diagnostics.warnings.push(format!(
                     "{path} is ignored: {name} has no configurable arguments in Trireme"
                 ));
@@ -180,7 +180,7 @@ fn resources(list: &Value, path: &str, max: i64, errors: &mut Errors) -> Vec<(Re
                 detail,
             ));
         }
-        resources.push((Resource::named(name), weight));
+        resources.push((Resource::from_name(name), weight));
     }
     resources
 }
@@ -243,9 +243,9 @@ fn spread(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Erro
             let spec = to_pod_spec(json!({"topologySpreadConstraints": constraints}));
             scheduler.spread = Some(spec.topology_spread_constraints.unwrap_or_default());
         }
-        given @ ("" | "System") => {
+        specified @ ("" | "System") => {
             let detail = "must be \"List\" when defaultConstraints is set";
-            errors.push(FieldError::invalid(field, given, detail));
+            errors.push(FieldError::invalid(field, specified, detail));
         }
         other => errors.push(FieldError::not_supported(field, other, &["List", "System"])),
     }

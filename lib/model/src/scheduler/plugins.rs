@@ -48,7 +48,8 @@ const SUPPORTED: [(&str, Role); 19] = [
 /// Upstream plugins that are not implemented. A profile may disable them, which has no effect.
 const UNIMPLEMENTED: [&str; 3] = ["NodeDeclaredFeatures", "NodeVolumeLimits", "VolumeZone"];
 
-/// The extension points at which a plugin can be disabled. Its other extension points follow from these.
+/// The extension points at which a plugin can be disabled. Settings at the other extension points have no effect of
+/// their own.
 const FILTER: &str = "filter";
 const POST_FILTER: &str = "postFilter";
 const SCORE: &str = "score";
@@ -68,7 +69,7 @@ impl Role {
 }
 
 fn role(name: &str) -> Option<Role> {
-    let found = SUPPORTED.iter().find(|(known, _)| *known == name);
+    let found = SUPPORTED.iter().find(|(supported, _)| *supported == name);
     found.map(|(_, role)| *role)
 }
 
@@ -83,7 +84,7 @@ pub(super) struct Plugins {
 
 impl Default for Plugins {
     fn default() -> Plugins {
-        Plugins::of(&Value::Null)
+        Plugins::from_config(&Value::Null)
     }
 }
 
@@ -92,10 +93,10 @@ impl Plugins {
         for (point, set) in plugins.as_object().into_iter().flatten() {
             check(point, set, &format!("{path}.{point}"), diagnostics);
         }
-        Plugins::of(plugins)
+        Plugins::from_config(plugins)
     }
 
-    fn of(plugins: &Value) -> Plugins {
+    fn from_config(plugins: &Value) -> Plugins {
         let mut found = Plugins {
             disabled: BTreeSet::new(),
             weights: BTreeMap::new(),
@@ -133,8 +134,8 @@ fn weight(plugins: &Value, point: &str, name: &str, default: i64) -> i64 {
         let set = &plugins[point];
         let mut enabled = items(&set["enabled"]).iter();
         if let Some(plugin) = enabled.find(|it| text(it, "name") == name) {
-            let given = plugin["weight"].as_i64().filter(|weight| *weight > 0);
-            return given.unwrap_or(1);
+            let configured = plugin["weight"].as_i64().filter(|weight| *weight > 0);
+            return configured.unwrap_or(1);
         }
         let mut disabled = items(&set["disabled"]).iter();
         if disabled.any(|it| [name, "*"].contains(&text(it, "name"))) {

@@ -12,19 +12,19 @@ fn read(file: &str) -> (Schedulers, Diagnostics) {
 }
 
 /// Parses a configuration that consists of the type header followed by `rest`.
-fn with(rest: &str) -> (Schedulers, Diagnostics) {
+fn parse_body(rest: &str) -> (Schedulers, Diagnostics) {
     read(&format!("apiVersion: {API_VERSION}\nkind: {KIND}\n{rest}"))
 }
 
 fn errors(rest: &str) -> Vec<String> {
-    let (schedulers, diagnostics) = with(rest);
+    let (schedulers, diagnostics) = parse_body(rest);
     assert_eq!(schedulers, Schedulers::default());
     diagnostics.errors.iter().map(ToString::to_string).collect()
 }
 
 #[test]
 fn profiles_are_added_to_the_default_scheduler() {
-    let (schedulers, diagnostics) = with("
+    let (schedulers, diagnostics) = parse_body("
 profiles:
 - schedulerName: packed
   plugins:
@@ -43,11 +43,11 @@ profiles:
     let names: Vec<&str> = schedulers.names().collect();
     assert_eq!(names, [DEFAULT, "packed"]);
     assert_eq!(
-        **schedulers.named("").unwrap(),
+        **schedulers.get("").unwrap(),
         Scheduler::with_defaults(DEFAULT)
     );
-    assert!(schedulers.named("other").is_none());
-    let packed = schedulers.named("packed").unwrap();
+    assert!(schedulers.get("other").is_none());
+    let packed = schedulers.get("packed").unwrap();
     let weights = [
         "NodeResourcesFit",
         "ImageLocality",
@@ -64,7 +64,7 @@ profiles:
 
 #[test]
 fn extension_point_overrides_multi_point() {
-    let (schedulers, diagnostics) = with(
+    let (schedulers, diagnostics) = parse_body(
         "
 profiles:
 - plugins:
@@ -73,18 +73,18 @@ profiles:
 ",
     );
     assert!(diagnostics.errors.is_empty(), "{:?}", diagnostics.errors);
-    let only = schedulers.named(DEFAULT).unwrap();
-    assert!(only.filters_by("TaintToleration") && only.filters_by("NodePorts"));
-    assert!(!only.filters_by("NodeAffinity") && !only.preempts());
-    assert_eq!(only.weight("TaintToleration"), 0);
-    assert_eq!(only.weight("NodeAffinity"), 4);
+    let profile = schedulers.get(DEFAULT).unwrap();
+    assert!(profile.filters_by("TaintToleration") && profile.filters_by("NodePorts"));
+    assert!(!profile.filters_by("NodeAffinity") && !profile.preempts());
+    assert_eq!(profile.weight("TaintToleration"), 0);
+    assert_eq!(profile.weight("NodeAffinity"), 4);
     // VolumeBinding stays enabled; otherwise pods could land on nodes that cannot reach their volumes.
-    assert!(only.filters_by("VolumeBinding"));
+    assert!(profile.filters_by("VolumeBinding"));
 }
 
 #[test]
 fn plugin_arguments_are_applied() {
-    let (schedulers, diagnostics) = with("
+    let (schedulers, diagnostics) = parse_body("
 profiles:
 - pluginConfig:
   - name: NodeResourcesFit
@@ -109,19 +109,22 @@ profiles:
           nodeSelectorTerms: [{matchExpressions: [{key: pool, operator: In, values: [batch]}]}]
 ");
     assert!(diagnostics.errors.is_empty(), "{:?}", diagnostics.errors);
-    let only = schedulers.named(DEFAULT).unwrap();
-    assert!(only.fit.ignores("example.com/card") && only.fit.ignores("example.org/any"));
-    assert!(!only.fit.ignores("example.com/other"));
+    let profile = schedulers.get(DEFAULT).unwrap();
+    assert!(profile.fit.ignores("example.com/card") && profile.fit.ignores("example.org/any"));
+    assert!(!profile.fit.ignores("example.com/other"));
     let shape = vec![(0, 0), (100, 100)];
-    assert_eq!(only.fit.strategy, Strategy::RequestedToCapacityRatio(shape));
-    let spread = only.spread.as_ref().unwrap();
+    assert_eq!(
+        profile.fit.strategy,
+        Strategy::RequestedToCapacityRatio(shape)
+    );
+    let spread = profile.spread.as_ref().unwrap();
     assert_eq!(
         (spread[0].max_skew, spread[0].topology_key.as_str()),
         (2, "zone")
     );
-    assert_eq!(only.hard_pod_affinity_weight, 9);
-    assert!(only.ignore_existing_preferred_terms);
-    let added = only.added_affinity.as_ref().unwrap();
+    assert_eq!(profile.hard_pod_affinity_weight, 9);
+    assert!(profile.ignore_existing_preferred_terms);
+    let added = profile.added_affinity.as_ref().unwrap();
     let required = added
         .required_during_scheduling_ignored_during_execution
         .as_ref();
@@ -171,7 +174,7 @@ fn unsupported_settings_are_rejected() {
 
 #[test]
 fn standalone_settings_are_ignored_with_a_warning() {
-    let (_, diagnostics) = with(
+    let (_, diagnostics) = parse_body(
         "
 leaderElection: {leaderElect: false}
 percentageOfNodesToScore: 40

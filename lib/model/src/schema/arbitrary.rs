@@ -13,12 +13,12 @@ const MAX_FIELDS: u32 = 300;
 
 struct Generator {
     state: u64,
-    left: u32,
+    remaining_fields: u32,
 }
 
 impl Generator {
     /// Returns a pseudo-random number below `end`, using SplitMix64.
-    fn below(&mut self, end: u64) -> u64 {
+    fn next_below(&mut self, end: u64) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.state ^ (self.state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -26,7 +26,7 @@ impl Generator {
     }
 
     fn text(&mut self) -> String {
-        format!("t{}", self.below(1000))
+        format!("t{}", self.next_below(1000))
     }
 
     /// Generates a non-zero value, because protobuf does not distinguish empty from absent.
@@ -34,23 +34,23 @@ impl Generator {
         match shape {
             Shape::String => self.text().into(),
             Shape::Bool => true.into(),
-            Shape::Int32 | Shape::Int64 => (self.below(1000) + 1).into(),
-            Shape::Double => (self.below(1000) as f64 + 0.5).into(),
-            Shape::Bytes => ["YQ==", "AP8=", "YWJj"][self.below(3) as usize].into(),
-            Shape::Quantity => ["500m", "1Gi", "3"][self.below(3) as usize].into(),
-            Shape::IntOrString => match self.below(2) {
+            Shape::Int32 | Shape::Int64 => (self.next_below(1000) + 1).into(),
+            Shape::Double => (self.next_below(1000) as f64 + 0.5).into(),
+            Shape::Bytes => ["YQ==", "AP8=", "YWJj"][self.next_below(3) as usize].into(),
+            Shape::Quantity => ["500m", "1Gi", "3"][self.next_below(3) as usize].into(),
+            Shape::IntOrString => match self.next_below(2) {
                 0 => self.text().into(),
-                _ => (self.below(1000) + 1).into(),
+                _ => (self.next_below(1000) + 1).into(),
             },
-            Shape::Time => format!("2026-01-02T03:04:{}Z", self.below(50) + 10).into(),
+            Shape::Time => format!("2026-01-02T03:04:{}Z", self.next_below(50) + 10).into(),
             Shape::MicroTime => {
-                format!("2026-01-02T03:04:05.{}Z", self.below(900) + 100_000).into()
+                format!("2026-01-02T03:04:05.{}Z", self.next_below(900) + 100_000).into()
             }
             Shape::Raw => json!({self.text(): [1, {"a": null}, "b"]}),
             Shape::Fields => json!({"f:spec": {self.text(): {}}}),
             Shape::Strings => json!([self.text(), "b"]),
             Shape::Struct(index) => self.message(index).into(),
-            Shape::Or(index, alternative) => match (self.below(2), alternative) {
+            Shape::Or(index, alternative) => match (self.next_below(2), alternative) {
                 (0, _) => self.message(index).into(),
                 (_, Alternative::Bool) => true.into(),
                 (_, Alternative::List) => vec![Value::Object(self.message(index))].into(),
@@ -67,13 +67,13 @@ impl Generator {
                 continue;
             }
             // Fields newer than the upstream protobuf definitions have no field number.
-            if field.number == 0 || self.left == 0 || self.below(3) == 0 {
+            if field.number == 0 || self.remaining_fields == 0 || self.next_below(3) == 0 {
                 continue;
             }
-            self.left -= 1;
+            self.remaining_fields -= 1;
             let count = match field.container {
                 Container::One => 1,
-                _ => self.below(2) + 1,
+                _ => self.next_below(2) + 1,
             };
             let mut values = Vec::new();
             for _ in 0..count {
@@ -96,7 +96,7 @@ fn object(kind: &Kind, seed: u64) -> Value {
         .expect("the kind has a schema");
     let mut generator = Generator {
         state: seed,
-        left: MAX_FIELDS,
+        remaining_fields: MAX_FIELDS,
     };
     let mut object = Value::Object(generator.message(root));
     object["apiVersion"] = kind.api_version().into();
@@ -123,7 +123,7 @@ fn difference(from: &Value, to: &Value) -> Value {
     Value::Object(patch)
 }
 
-fn each(property: impl Fn(&Kind, u64)) {
+fn for_each_kind_and_seed(property: impl Fn(&Kind, u64)) {
     let kinds = Kinds::built_in();
     for kind in kinds.all().iter().filter(|kind| !kind.is_custom()) {
         (0..SEEDS).for_each(|seed| property(kind, seed));
@@ -132,21 +132,21 @@ fn each(property: impl Fn(&Kind, u64)) {
 
 #[test]
 fn objects_pass_the_schema_check_and_round_trip_through_protobuf() {
-    each(|kind, seed| {
+    for_each_kind_and_seed(|kind, seed| {
         let generated = object(kind, seed);
         let mut checked = generated.clone();
         let warnings = check(kind, &mut checked, FieldValidation::Strict);
         assert_eq!(warnings, Ok(Vec::new()), "{kind:?}, seed {seed}");
         assert_eq!(checked, generated, "{kind:?}, seed {seed}");
         let bytes = protobuf::encode(&generated).expect("the object encodes as protobuf");
-        let read = protobuf::decode(&bytes);
-        assert_eq!(read, Ok(generated), "{kind:?}, seed {seed}");
+        let decoded = protobuf::decode(&bytes);
+        assert_eq!(decoded, Ok(generated), "{kind:?}, seed {seed}");
     });
 }
 
 #[test]
 fn merge_patch_of_a_diff_yields_the_target() {
-    each(|kind, seed| {
+    for_each_kind_and_seed(|kind, seed| {
         // Remove nulls, because a merge patch treats them as deletions.
         let [from, to] = [seed, seed + SEEDS].map(|seed| without_nulls(object(kind, seed)));
         let patched = patch::merge(&from, &difference(&from, &to));
@@ -157,8 +157,9 @@ fn merge_patch_of_a_diff_yields_the_target() {
 fn without_nulls(value: Value) -> Value {
     match value {
         Value::Object(map) => {
-            let kept = map.into_iter().filter(|(_, value)| !value.is_null());
-            kept.map(|(key, value)| (key, without_nulls(value)))
+            let entries = map.into_iter().filter(|(_, value)| !value.is_null());
+            entries
+                .map(|(key, value)| (key, without_nulls(value)))
                 .collect()
         }
         other => other,

@@ -15,7 +15,7 @@ use crate::status::{Status, abbreviated};
 const MAX_DUPLICATES: usize = 100;
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, as text editors may save it.
-fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
+fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
     let units = |pair: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes[2..]
             .chunks_exact(2)
@@ -24,7 +24,7 @@ fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
         String::from_utf16(&units).map(Cow::Owned)
     };
     let invalid =
-        |what: &str| parse_error(what, &"the input is truncated or uses another encoding");
+        |context: &str| parse_error(context, &"the input is truncated or uses another encoding");
     match bytes {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] if bytes.len() % 2 == 1 => Err(invalid("not UTF-16")),
         [0xff, 0xfe, ..] => units(u16::from_le_bytes).map_err(|_| invalid("not UTF-16")),
@@ -41,13 +41,13 @@ pub fn parse_json(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let mut path = String::new();
     let mut duplicates = Vec::new();
     let mut input = serde_json::Deserializer::from_slice(bytes);
-    let read = Node {
+    let result = Node {
         path: &mut path,
         duplicates: &mut duplicates,
         fail_on_duplicate: false,
     }
     .deserialize(&mut input);
-    match read.and_then(|value| input.end().map(|()| value)) {
+    match result.and_then(|value| input.end().map(|()| value)) {
         Ok(value) => Ok((value, duplicates)),
         Err(error) if error.to_string().starts_with("recursion limit exceeded") => {
             let (line, column) = (error.line(), error.column());
@@ -64,7 +64,7 @@ pub fn parse_json(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
 pub fn parse_yaml(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let mut path = String::new();
     let mut duplicates = Vec::new();
-    let text = decoded(bytes)?;
+    let text = decode_text(bytes)?;
     let text = Checked::new(&text).map_err(|error| parse_error("yaml parse error", &error))?;
     let input = text.deserializer();
     match (Node {
@@ -104,7 +104,7 @@ fn first_duplicate(text: &Checked<'_>) -> Option<String> {
 /// result as from [`parse_yaml`]. Parsing stops at the first invalid document. If the file exceeds a limit, that error
 /// is the only entry.
 pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>), Status>)> {
-    let text = match decoded(bytes) {
+    let text = match decode_text(bytes) {
         Ok(text) => text,
         Err(status) => return vec![(1, Err(status))],
     };
@@ -116,13 +116,13 @@ pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>),
     for (number, input) in (1..).zip(text.deserializer()) {
         let mut path = String::new();
         let mut duplicates = Vec::new();
-        let read = Node {
+        let result = Node {
             path: &mut path,
             duplicates: &mut duplicates,
             fail_on_duplicate: false,
         }
         .deserialize(input);
-        match read {
+        match result {
             Ok(Value::Null) => {}
             Ok(value) => documents.push((number, Ok((value, duplicates)))),
             Err(error) => {
@@ -134,9 +134,9 @@ pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>),
     documents
 }
 
-fn parse_error(what: &str, error: &dyn std::fmt::Display) -> Status {
+fn parse_error(context: &str, error: &dyn std::fmt::Display) -> Status {
     Status::bad_request(format!(
-        "the object provided is unrecognized: couldn't get version/kind; {what}: {error}"
+        "the object provided is unrecognized: couldn't get version/kind; {context}: {error}"
     ))
 }
 

@@ -122,22 +122,22 @@ impl Structural {
     pub fn read(schema: &Value) -> Structural {
         Structural {
             is_resource: true,
-            ..Structural::part(schema)
+            ..Structural::read_subschema(schema)
         }
     }
 
     /// Parses the schema of one value. Anything that is not an object yields an empty schema.
-    pub(crate) fn part(schema: &Value) -> Structural {
+    pub(crate) fn read_subschema(schema: &Value) -> Structural {
         let empty = Map::new();
         let map = schema.as_object().unwrap_or(&empty);
         let boxed = |name: &str| {
             let inner = map.get(name).filter(|inner| inner.is_object());
-            inner.map(|inner| Box::new(Structural::part(inner)))
+            inner.map(|inner| Box::new(Structural::read_subschema(inner)))
         };
         let properties = map.get("properties").and_then(Value::as_object);
         let mut additional = boxed("additionalProperties");
         if map.get("additionalProperties") == Some(&Value::Bool(true)) {
-            let mut any = Structural::part(&Value::Null);
+            let mut any = Structural::read_subschema(&Value::Null);
             any.preserves_unknown = true;
             additional = Some(Box::new(any));
         }
@@ -149,7 +149,7 @@ impl Structural {
             properties: properties
                 .into_iter()
                 .flatten()
-                .map(|(name, schema)| (name.clone(), Structural::part(schema)))
+                .map(|(name, schema)| (name.clone(), Structural::read_subschema(schema)))
                 .collect(),
             additional,
             items: boxed("items"),
@@ -197,13 +197,13 @@ impl Structural {
         match value {
             Value::Object(map) => {
                 map.retain(|name, _| {
-                    let kept = self.preserves_unknown
+                    let keep = self.preserves_unknown
                         || self.child(name).is_some()
-                        || self.is_resource && is_common(name);
-                    if !kept {
+                        || self.is_resource && is_standard_field(name);
+                    if !keep {
                         unknown.push(join(path, name));
                     }
-                    kept
+                    keep
                 });
                 for (name, value) in map {
                     if self.is_resource && name == "metadata" {
@@ -311,10 +311,10 @@ impl Structural {
 fn normalize_numbers(mut value: Value) -> Value {
     match &mut value {
         Value::Number(number) if number.is_f64() => {
-            let whole = number
+            let integer = number
                 .as_f64()
                 .filter(|it| it.fract() == 0.0 && it.abs() < i64::MAX as f64);
-            return whole.map_or(value, |whole| Value::from(whole as i64));
+            return integer.map_or(value, |integer| Value::from(integer as i64));
         }
         Value::Array(items) => items
             .iter_mut()
@@ -350,16 +350,16 @@ fn prune_metadata(metadata: &mut Value, path: &str, unknown: &mut Vec<String>) {
         return;
     };
     map.retain(|name, _| {
-        let kept = FIELDS.contains(&name.as_str());
-        if !kept {
+        let keep = FIELDS.contains(&name.as_str());
+        if !keep {
             unknown.push(join(path, name));
         }
-        kept
+        keep
     });
 }
 
 /// Returns true for the fields that every Kubernetes object has, regardless of its schema.
-fn is_common(name: &str) -> bool {
+fn is_standard_field(name: &str) -> bool {
     matches!(name, "apiVersion" | "kind" | "metadata")
 }
 

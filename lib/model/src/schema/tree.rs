@@ -4,9 +4,9 @@
 //! `apiregistration.txt`, `istio.txt`, `istio_policy.txt`, `gateway.txt`, `metallb.txt`, `metrics.txt` and
 //! `coscheduling.txt`; and `scheduler.txt` for the scheduler configuration file.
 //!
-//! An unindented line names a type, and the indented lines after it are its fields: protobuf field number (0 if there
-//! is none), JSON name (`...` for an inlined struct), shape, and list merge strategy. Types without an upstream schema
-//! also have constraints after the shape ([`Rule`], `required`, `one-of`, `loose`) and a description after `#`.
+//! An unindented line declares a type, and the indented lines after it are its fields: protobuf field number (0 if
+//! there is none), JSON name (`...` for an inlined struct), shape, and list merge strategy. Types without an upstream
+//! schema also have constraints after the shape ([`Rule`], `required`, `one-of`, `loose`) and a description after `#`.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -356,10 +356,13 @@ mod tests {
     #[test]
     fn list_keys_are_fields_of_the_item_type() {
         let by_keys = |field: &&Field| field.merge == Merge::ByKeys;
-        let lists = tree().types.iter().flat_map(|each| &each.fields);
+        let lists = tree().types.iter().flat_map(|api_type| &api_type.fields);
         for list in lists.filter(by_keys) {
             let Shape::Struct(item) = list.shape else {
-                panic!("{} lists {:?}", list.name, list.shape);
+                panic!(
+                    "keyed list {} has non-struct items of shape {:?}",
+                    list.name, list.shape
+                );
             };
             assert!(!list.keys.is_empty(), "{}", list.name);
             for key in &list.keys {
@@ -372,8 +375,8 @@ mod tests {
 
     #[test]
     fn field_numbers_are_unique_within_a_type() {
-        for each in &tree().types {
-            let mut numbers: Vec<u32> = each
+        for api_type in &tree().types {
+            let mut numbers: Vec<u32> = api_type
                 .fields
                 .iter()
                 .map(|field| field.number)
@@ -382,7 +385,7 @@ mod tests {
             let count = numbers.len();
             numbers.sort_unstable();
             numbers.dedup();
-            assert_eq!(numbers.len(), count, "{}", each.name);
+            assert_eq!(numbers.len(), count, "{}", api_type.name);
         }
     }
 }

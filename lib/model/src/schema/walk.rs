@@ -122,11 +122,11 @@ impl Walk {
         let mut dropped: Vec<String> = Vec::new();
         // These types carry `apiVersion` and `kind` even when nested, as in an Eviction or a StatefulSet.
         let name = &tree().types[index].name;
-        let typed =
+        let has_type_meta =
             root || name.ends_with(".DeleteOptions") || name.ends_with(".PersistentVolumeClaim");
         for (name, value) in map.iter_mut() {
             let Some(field) = tree().field(index, name) else {
-                if !(typed && (name == "apiVersion" || name == "kind")) {
+                if !(has_type_meta && (name == "apiVersion" || name == "kind")) {
                     let mut path = self.full_path();
                     push_name(&mut path, name);
                     self.unknown.push(path);
@@ -259,8 +259,8 @@ impl Walk {
             (Shape::Or(_, Alternative::Bool), _) => {
                 Err("boolean or JSON schema expected".to_owned())
             }
-            (Shape::Or(index, instead), Value::Array(items)) => {
-                let shape = match instead {
+            (Shape::Or(index, alternative), Value::Array(items)) => {
+                let shape = match alternative {
                     Alternative::List => Shape::Struct(index),
                     _ => Shape::String,
                 };

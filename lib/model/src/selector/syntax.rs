@@ -123,9 +123,9 @@ impl Parser {
 
     fn take(&mut self) -> (Token, String) {
         let (token, text) = self.peek();
-        let taken = (token, text.to_string());
+        let next = (token, text.to_string());
         self.position += 1;
-        taken
+        next
     }
 
     fn parse(&mut self) -> Result<Vec<Requirement>, String> {

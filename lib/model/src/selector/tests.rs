@@ -13,8 +13,8 @@ fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn canonical_text() {
-    for (text, want) in [
+fn selector_prints_in_canonical_form() {
+    for (text, expected) in [
         ("", ""),
         ("x=a,y=b,z=c", "x=a,y=b,z=c"),
         ("z=c, x = a", "x=a,z=c"),
@@ -32,13 +32,13 @@ fn canonical_text() {
         ("in=a", "in=a"),
         ("example.com/x=1", "example.com/x=1"),
     ] {
-        assert_eq!(LabelSelector::parse(text).unwrap().to_string(), want);
+        assert_eq!(LabelSelector::parse(text).unwrap().to_string(), expected);
     }
 }
 
 #[test]
 fn errors_match_kubernetes() {
-    for (text, want) in [
+    for (text, expected) in [
         (
             ",",
             "found ',', expected: !, identifier, or 'end of string'",
@@ -74,14 +74,18 @@ fn errors_match_kubernetes() {
             "unable to parse requirement: values[0]: Invalid value: \"a\": for 'Gt', 'Lt' operators, the value must be an integer",
         ),
     ] {
-        assert_eq!(LabelSelector::parse(text).unwrap_err().0, want, "{text}");
+        assert_eq!(
+            LabelSelector::parse(text).unwrap_err().0,
+            expected,
+            "{text}"
+        );
     }
 }
 
 #[test]
-fn matching() {
+fn label_selector_matches_labels() {
     let set = labels(&[("app", "web"), ("rank", "5")]);
-    for (text, want) in [
+    for (text, expected) in [
         ("", true),
         ("app=web", true),
         ("app=db", false),
@@ -99,14 +103,14 @@ fn matching() {
     ] {
         assert_eq!(
             LabelSelector::parse(text).unwrap().matches(&set),
-            want,
+            expected,
             "{text}"
         );
     }
 }
 
 #[test]
-fn object_form() {
+fn structured_selector_is_parsed() {
     let selector = LabelSelector::from_json(&json!({
         "matchLabels": {"app": "web"},
         "matchExpressions": [
@@ -124,9 +128,9 @@ fn object_form() {
             .unwrap()
             .is_everything()
     );
-    let wrong = json!({"matchExpressions": [{"key": "a", "operator": "Near", "values": ["b"]}]});
+    let invalid = json!({"matchExpressions": [{"key": "a", "operator": "Near", "values": ["b"]}]});
     assert_eq!(
-        LabelSelector::from_json(&wrong).unwrap_err().0,
+        LabelSelector::from_json(&invalid).unwrap_err().0,
         "\"Near\" is not a valid label selector operator"
     );
     let empty = json!({"matchExpressions": [{"key": "a", "operator": "In", "values": []}]});
@@ -140,7 +144,7 @@ fn field_selectors_of_pods() {
         "spec": {"nodeName": "n1"},
         "status": {"phase": "Running", "podIP": "10.42.0.3"},
     });
-    for (text, want) in [
+    for (text, expected) in [
         ("", true),
         ("metadata.name=p", true),
         ("spec.nodeName=n1,status.phase!=Failed", true),
@@ -151,9 +155,9 @@ fn field_selectors_of_pods() {
         ("status.phase=Pending", false),
     ] {
         let selector = FieldSelector::parse(kinds::POD, text).unwrap();
-        assert_eq!(selector.matches(kinds::POD, &pod), want, "{text}");
+        assert_eq!(selector.matches(kinds::POD, &pod), expected, "{text}");
     }
-    for (kind, text, want) in [
+    for (kind, text, expected) in [
         (kinds::POD, "spec.x=1", "field label not supported: spec.x"),
         (
             kinds::CONFIG_MAP,
@@ -176,7 +180,7 @@ fn field_selectors_of_pods() {
             "invalid field selector: invalid escape sequence: \\x",
         ),
     ] {
-        assert_eq!(FieldSelector::parse(kind, text).unwrap_err().0, want);
+        assert_eq!(FieldSelector::parse(kind, text).unwrap_err().0, expected);
     }
 }
 

@@ -22,18 +22,18 @@ fn family_of(address: &str) -> &'static str {
     }
 }
 
-fn other(family: &str) -> &'static str {
+fn other_family(family: &str) -> &'static str {
     if family == "IPv4" { "IPv6" } else { "IPv4" }
 }
 
 /// Defaults `ipFamilyPolicy` and `ipFamilies` of a new or updated Service, and drops the secondary family on a
-/// downgrade to single-stack. `served` lists the cluster's IP families, primary first.
+/// downgrade to single-stack. `cluster_families` lists the cluster's IP families, primary first.
 ///
-/// Returns false if the fields are invalid in themselves; validation reports that later.
+/// Returns false if the fields are invalid regardless of the cluster's families; validation reports that later.
 pub fn init_ip_families(
     new: &mut Value,
     old: Option<&Value>,
-    served: &[&str],
+    cluster_families: &[&str],
 ) -> Result<bool, Errors> {
     let spec = &mut new["spec"];
     if text(spec, "type") == "ExternalName" {
@@ -70,14 +70,14 @@ pub fn init_ip_families(
         ("clusterIPs", "cluster IP", "cluster IPs"),
         ("ipFamilies", "IP family", "IP families"),
     ] {
-        let (had, has) = (items(&before[field]).len(), items(&spec[field]).len());
+        let (old_count, new_count) = (items(&before[field]).len(), items(&spec[field]).len());
         if policy != SINGLE {
-            if (1..had).contains(&has) {
+            if (1..old_count).contains(&new_count) {
                 reject(&format!(
                     "must be 'SingleStack' to release the secondary {one}"
                 ));
             }
-        } else if has > 1 {
+        } else if new_count > 1 {
             // On a downgrade to SingleStack, drop the secondary entry if the client left the list unchanged.
             if spec[field] == before[field] {
                 spec[field] = json!([spec[field][0]]);
@@ -97,7 +97,7 @@ pub fn init_ip_families(
     let addresses = addresses.take_while(|address| *address != "None");
     for (index, address) in addresses.enumerate().skip(families.len()) {
         let family = family_of(address);
-        if served.contains(&family) {
+        if cluster_families.contains(&family) {
             families.push(family.to_owned());
         } else {
             let detail = format!("{family} is not configured on this cluster");
@@ -113,12 +113,12 @@ pub fn init_ip_families(
         return Err(errors);
     }
     if !is_selectorless_headless {
-        if policy == REQUIRE && served.len() < 2 {
+        if policy == REQUIRE && cluster_families.len() < 2 {
             let detail = "this cluster is not configured for dual-stack services";
             errors.push(FieldError::invalid(POLICY, &*policy, detail));
         }
         for (index, family) in families.iter().enumerate() {
-            if !served.contains(&&**family) {
+            if !cluster_families.contains(&&**family) {
                 let field = format!("spec.ipFamilies[{index}]");
                 let detail = "not configured on this cluster";
                 errors.push(FieldError::invalid(field, &**family, detail));
@@ -129,13 +129,13 @@ pub fn init_ip_families(
         }
     }
     if families.is_empty() {
-        families.extend(served.first().map(|family| (*family).to_owned()));
+        families.extend(cluster_families.first().map(|family| (*family).to_owned()));
     }
     if policy != SINGLE
-        && (is_selectorless_headless || served.len() > 1)
+        && (is_selectorless_headless || cluster_families.len() > 1)
         && let [one] = &families[..]
     {
-        let second = other(one).to_owned();
+        let second = other_family(one).to_owned();
         families.push(second);
     }
     spec["ipFamilies"] = families.into();
@@ -169,10 +169,10 @@ mod tests {
     const ONE: &[&str] = &["IPv4"];
 
     /// Returns the resulting policy and families, or the first error.
-    fn outcome(spec: Value, old: Option<Value>, served: &[&str]) -> String {
+    fn outcome(spec: Value, old: Option<Value>, cluster_families: &[&str]) -> String {
         let old = old.map(|old| json!({"spec": old}));
         let mut new = json!({"spec": spec});
-        match init_ip_families(&mut new, old.as_ref(), served) {
+        match init_ip_families(&mut new, old.as_ref(), cluster_families) {
             Ok(true) => {
                 let spec = &new["spec"];
                 let families = items(&spec["ipFamilies"]).iter().filter_map(Value::as_str);
@@ -222,12 +222,12 @@ mod tests {
             assert_eq!(outcome(selected(spec.clone()), None, BOTH), both, "{spec}");
         }
         // A headless Service without a selector accepts endpoints of both families.
-        let free = json!({"clusterIP": "None", "clusterIPs": ["None"]});
+        let headless = json!({"clusterIP": "None", "clusterIPs": ["None"]});
         assert_eq!(
-            outcome(free.clone(), None, ONE),
+            outcome(headless.clone(), None, ONE),
             "RequireDualStack IPv4 IPv6"
         );
-        assert_eq!(outcome(free, None, BOTH), "RequireDualStack IPv4 IPv6");
+        assert_eq!(outcome(headless, None, BOTH), "RequireDualStack IPv4 IPv6");
         let external = json!({"type": "ExternalName"});
         assert_eq!(outcome(external, None, BOTH), " ");
     }
@@ -252,21 +252,21 @@ mod tests {
     fn policy_change_upgrades_or_downgrades_a_service() {
         let single = json!({"clusterIP": "10.43.0.9", "clusterIPs": ["10.43.0.9"],
             "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"});
-        let mut grown = single.clone();
-        grown["ipFamilyPolicy"] = PREFER.into();
-        let found = outcome(grown, Some(single.clone()), BOTH);
+        let mut upgraded = single.clone();
+        upgraded["ipFamilyPolicy"] = PREFER.into();
+        let found = outcome(upgraded, Some(single.clone()), BOTH);
         assert_eq!(found, "PreferDualStack IPv4 IPv6");
-        let mut shrunk = dual(PREFER);
-        shrunk["ipFamilyPolicy"] = SINGLE.into();
-        let mut new = json!({"spec": shrunk});
+        let mut downgraded = dual(PREFER);
+        downgraded["ipFamilyPolicy"] = SINGLE.into();
+        let mut new = json!({"spec": downgraded});
         let old = json!({"spec": dual(PREFER)});
         assert_eq!(init_ip_families(&mut new, Some(&old), BOTH), Ok(true));
         assert_eq!(new["spec"], single);
         // Shortening a list does not by itself downgrade the Service to single-stack.
         for field in ["clusterIPs", "ipFamilies"] {
-            let mut less = dual(PREFER);
-            less[field] = json!([less[field][0]]);
-            let error = outcome(less, Some(dual(PREFER)), BOTH);
+            let mut shortened = dual(PREFER);
+            shortened[field] = json!([shortened[field][0]]);
+            let error = outcome(shortened, Some(dual(PREFER)), BOTH);
             assert!(
                 error.contains("must be 'SingleStack' to release"),
                 "{error}"
@@ -279,11 +279,11 @@ mod tests {
         let mut early = dual(PREFER);
         early["clusterIPs"] = json!(["10.43.0.9"]);
         early["ipFamilies"] = json!(["IPv4"]);
-        let kept = outcome(early.clone(), Some(early), BOTH);
-        assert_eq!(kept, "PreferDualStack IPv4");
+        let result = outcome(early.clone(), Some(early), BOTH);
+        assert_eq!(result, "PreferDualStack IPv4");
         for policy in [PREFER, REQUIRE] {
-            let kept = outcome(dual(policy), Some(dual(policy)), ONE);
-            assert_eq!(kept, format!("{policy} IPv4 IPv6"));
+            let result = outcome(dual(policy), Some(dual(policy)), ONE);
+            assert_eq!(result, format!("{policy} IPv4 IPv6"));
         }
     }
 }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::meta::map_mut;
 
-const HEALTH_PORT: &str = "healthCheckNodePort";
+const HEALTH_CHECK_NODE_PORT: &str = "healthCheckNodePort";
 
 fn type_of(spec: Option<&Map<String, Value>>) -> String {
     spec.and_then(|spec| spec.get("type"))
@@ -21,7 +21,7 @@ fn has_node_ports(kind: &str) -> bool {
 }
 
 /// Returns true if a field still has its stored value, meaning that the request did not set it on purpose.
-fn unchanged(new: &Map<String, Value>, old: &Value, field: &str) -> bool {
+fn is_unchanged(new: &Map<String, Value>, old: &Value, field: &str) -> bool {
     new.get(field) == old.get(field)
 }
 
@@ -42,11 +42,15 @@ pub fn prepare_update(new: &mut Value, old: &Value) {
         .get("externalTrafficPolicy")
         .is_some_and(|it| it == "Local");
     if new_type != "LoadBalancer" || !is_local {
-        drop_unchanged(spec, old_spec, &[HEALTH_PORT]);
-    } else if spec.get(HEALTH_PORT).and_then(Value::as_i64).unwrap_or(0) == 0
-        && let Some(port) = old_spec.get(HEALTH_PORT)
+        drop_unchanged(spec, old_spec, &[HEALTH_CHECK_NODE_PORT]);
+    } else if spec
+        .get(HEALTH_CHECK_NODE_PORT)
+        .and_then(Value::as_i64)
+        .unwrap_or(0)
+        == 0
+        && let Some(port) = old_spec.get(HEALTH_CHECK_NODE_PORT)
     {
-        spec.insert(HEALTH_PORT.to_owned(), port.clone());
+        spec.insert(HEALTH_CHECK_NODE_PORT.to_owned(), port.clone());
     }
     if new_type != old_type {
         drop_type_dependent_fields(spec, old_spec, &new_type, &old_type);
@@ -92,8 +96,8 @@ fn keep_node_ports(spec: &mut Map<String, Value>, old: &Value) {
         .flatten()
     {
         if port.get("nodePort").and_then(Value::as_i64).unwrap_or(0) == 0
-            && let Some(kept) = stored.get(&identity(port))
-            && let Some(node_port) = kept.get("nodePort")
+            && let Some(stored_port) = stored.get(&identity(port))
+            && let Some(node_port) = stored_port.get("nodePort")
         {
             map_mut(port).insert("nodePort".to_owned(), node_port.clone());
         }
@@ -102,7 +106,7 @@ fn keep_node_ports(spec: &mut Map<String, Value>, old: &Value) {
 
 fn drop_unchanged(spec: &mut Map<String, Value>, old: &Value, fields: &[&str]) {
     for field in fields {
-        if unchanged(spec, old, field) {
+        if is_unchanged(spec, old, field) {
             spec.remove(*field);
         }
     }
@@ -115,7 +119,7 @@ fn drop_type_dependent_fields(
     new_type: &str,
     old_type: &str,
 ) {
-    if new_type == "ExternalName" && unchanged(spec, old, "clusterIP") {
+    if new_type == "ExternalName" && is_unchanged(spec, old, "clusterIP") {
         for field in [
             "clusterIP",
             "clusterIPs",

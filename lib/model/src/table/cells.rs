@@ -75,10 +75,10 @@ pub(crate) fn label_map(labels: &Value) -> String {
 }
 
 /// Joins the first few items and appends the number of omitted ones.
-pub(crate) fn abridged(all: &[String], none: &str) -> String {
+pub(crate) fn abridged(all: &[String], placeholder: &str) -> String {
     if all.len() > MAX_LISTED {
-        let (shown, rest) = all.split_at(MAX_LISTED);
-        return format!("{} + {} more...", shown.join(","), rest.len());
+        let (displayed, rest) = all.split_at(MAX_LISTED);
+        return format!("{} + {} more...", displayed.join(","), rest.len());
     }
-    or(&all.join(","), none).to_string()
+    or(&all.join(","), placeholder).to_string()
 }

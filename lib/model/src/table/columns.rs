@@ -8,10 +8,10 @@ pub struct Column<'a> {
     pub name: &'a str,
     /// OpenAPI type of the cells: `string`, `integer` or `date`.
     pub cell_type: &'a str,
-    /// `name` marks the primary identifier.
+    /// The OpenAPI format of the cells. `name` marks the column that identifies the object.
     pub format: &'a str,
     pub description: &'a str,
-    /// 0 is always shown, 1 only with `-o wide`.
+    /// The column's priority: 0 is always shown, and 1 only with `-o wide`.
     pub priority: u8,
 }
 
@@ -55,9 +55,12 @@ impl Column<'static> {
 
     pub const NAME: Self = Column {
         format: "name",
-        ..Column::text("Name", "Name of the object, unique within its namespace.")
+        ..Column::text(
+            "Name",
+            "The name of the object, unique within its namespace.",
+        )
     };
-    pub const AGE: Self = Column::text("Age", "Time since the server created the object.");
+    pub const AGE: Self = Column::text("Age", "The time since the server created the object.");
     /// The Age column of custom resources.
     pub const CREATED: Self = Column {
         cell_type: "date",
@@ -66,12 +69,21 @@ impl Column<'static> {
     /// The default column of kinds that define no columns.
     pub const CREATED_AT: Self = Column {
         cell_type: "date",
-        ..Column::text("Created At", "Time at which the server created the object.")
+        ..Column::text(
+            "Created At",
+            "The time at which the server created the object.",
+        )
     };
-    pub const CONTAINERS: Self = Column::wide("Containers", "Names of the template's containers.");
-    pub const IMAGES: Self = Column::wide("Images", "Images of the template's containers.");
+    pub const CONTAINERS: Self = Column::wide(
+        "Containers",
+        "The names of the containers in the pod template.",
+    );
+    pub const IMAGES: Self = Column::wide(
+        "Images",
+        "The images of the containers in the pod template.",
+    );
     pub const SELECTOR: Self = Column::wide(
         "Selector",
-        "Label selector for the pods that the object manages.",
+        "The label selector for the pods that the object manages.",
     );
 }

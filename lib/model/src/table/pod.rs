@@ -64,10 +64,10 @@ struct Restarts {
 impl Restarts {
     fn add(&mut self, status: &Value) {
         self.count += number(status, "restartCount");
-        let ended = string(&status["lastState"]["terminated"], "finishedAt");
+        let finished_at = string(&status["lastState"]["terminated"], "finishedAt");
         // Kubernetes timestamps are fixed-length UTC strings, so they sort chronologically.
-        if ended > self.last.as_str() {
-            self.last = ended.to_string();
+        if finished_at > self.last.as_str() {
+            self.last = finished_at.to_string();
         }
     }
 }

@@ -22,11 +22,11 @@ fn table(
         let partial = |json: &mut Vec<u8>| {
             write_partial(json, |json| write(json, &item["metadata"]));
         };
-        let whole = |json: &mut Vec<u8>| write(json, item);
+        let full = |json: &mut Vec<u8>| write(json, item);
         let write_object: Option<&dyn Fn(&mut Vec<u8>)> = match include {
             IncludeObject::None => None,
             IncludeObject::Metadata => Some(&partial),
-            IncludeObject::Object => Some(&whole),
+            IncludeObject::Object => Some(&full),
         };
         table.row(kind, item, now, write_object);
     }
@@ -34,7 +34,7 @@ fn table(
 }
 
 /// Returns the cells of an object's row as one string, with the `-o wide` columns after a `|`.
-fn show(kind: &Kind, object: &Value) -> String {
+fn format_row(kind: &Kind, object: &Value) -> String {
     let table = table(
         kind,
         std::slice::from_ref(object),
@@ -46,13 +46,13 @@ fn show(kind: &Kind, object: &Value) -> String {
     let columns = table["columnDefinitions"].as_array().unwrap();
     assert_eq!(cells.len(), columns.len());
     let pick = |priority: i64| {
-        let shown: Vec<String> = cells
+        let displayed: Vec<String> = cells
             .iter()
             .zip(columns)
             .filter(|(_, column)| column["priority"] == priority)
             .map(|(cell, _)| cell.as_str().map_or(cell.to_string(), String::from))
             .collect();
-        shown.join(" ")
+        displayed.join(" ")
     };
     format!("{} | {}", pick(0), pick(1))
 }
@@ -71,13 +71,13 @@ fn status_of(object: &Value) -> String {
     )
 }
 
-fn one() -> Value {
+fn single_container_spec() -> Value {
     json!({"containers": [{"name": "c"}]})
 }
 
 fn with_state(phase: &str, state: Value) -> Value {
     pod(
-        one(),
+        single_container_spec(),
         json!({"phase": phase, "containerStatuses": [
         {"name": "c", "restartCount": 0, "ready": state.get("running").is_some(), "state": state}]}),
     )
@@ -85,7 +85,7 @@ fn with_state(phase: &str, state: Value) -> Value {
 
 #[test]
 fn durations() {
-    for (seconds, want) in [
+    for (seconds, expected) in [
         (-5, "<invalid>"),
         (-1, "0s"),
         (0, "0s"),
@@ -109,7 +109,7 @@ fn durations() {
     ] {
         assert_eq!(
             human_duration(jiff::SignedDuration::from_secs(seconds)),
-            want,
+            expected,
             "{seconds}"
         );
     }
@@ -128,7 +128,7 @@ fn a_running_pod() {
                 {"name": "b", "ready": false, "restartCount": 0, "state": {"running": {}}}]}),
     );
     assert_eq!(
-        show(kinds::POD, &object),
+        format_row(kinds::POD, &object),
         "p 1/2 Running 2 (10s ago) 5m | 10.42.0.5 n1 <none> 1/2"
     );
 }
@@ -136,10 +136,13 @@ fn a_running_pod() {
 #[test]
 fn pod_states() {
     let waiting = |reason: &str| json!({"waiting": {"reason": reason}});
-    let ended =
+    let terminated =
         |reason: &str, code: i64| json!({"terminated": {"reason": reason, "exitCode": code}});
-    for (object, want) in [
-        (pod(one(), json!({"phase": "Pending"})), "0/1 Pending 0"),
+    for (object, expected) in [
+        (
+            pod(single_container_spec(), json!({"phase": "Pending"})),
+            "0/1 Pending 0",
+        ),
         (
             with_state("Pending", waiting("ContainerCreating")),
             "0/1 ContainerCreating 0",
@@ -161,12 +164,12 @@ fn pod_states() {
             "1/1 Running 0",
         ),
         (
-            with_state("Succeeded", ended("Completed", 0)),
+            with_state("Succeeded", terminated("Completed", 0)),
             "0/1 Completed 0",
         ),
-        (with_state("Failed", ended("Error", 1)), "0/1 Error 0"),
+        (with_state("Failed", terminated("Error", 1)), "0/1 Error 0"),
         (
-            with_state("Failed", ended("OOMKilled", 137)),
+            with_state("Failed", terminated("OOMKilled", 137)),
             "0/1 OOMKilled 0",
         ),
         (
@@ -181,19 +184,22 @@ fn pod_states() {
             "0/1 Signal:9 0",
         ),
         (
-            pod(one(), json!({"phase": "Failed", "reason": "Evicted"})),
+            pod(
+                single_container_spec(),
+                json!({"phase": "Failed", "reason": "Evicted"}),
+            ),
             "0/1 Evicted 0",
         ),
         (
             pod(
-                one(),
+                single_container_spec(),
                 json!({"phase": "Pending", "conditions": [
             {"type": "PodScheduled", "status": "False", "reason": "SchedulingGated"}]}),
             ),
             "0/1 SchedulingGated 0",
         ),
     ] {
-        assert_eq!(status_of(&object), want);
+        assert_eq!(status_of(&object), expected);
     }
 }
 
@@ -228,7 +234,7 @@ fn init_containers() {
         )
     };
     let done = json!({"terminated": {"exitCode": 0, "reason": "Completed"}});
-    for (state, want) in [
+    for (state, expected) in [
         (json!({"running": {}}), "0/1 Init:0/2 3"),
         (
             json!({"waiting": {"reason": "PodInitializing"}}),
@@ -252,7 +258,7 @@ fn init_containers() {
         ),
         (done.clone(), "0/1 Init:1/2 3"),
     ] {
-        assert_eq!(status_of(&init(state)), want);
+        assert_eq!(status_of(&init(state)), expected);
     }
     let mut all_done = init(done.clone());
     all_done["status"]["initContainerStatuses"][1]["state"] = done;
@@ -302,7 +308,7 @@ fn services() {
         json!({"metadata": {"name": "s", "creationTimestamp": "2026-01-01T00:00:00Z"},
             "spec": spec, "status": status})
     };
-    for (spec, status, want) in [
+    for (spec, status, expected) in [
         (
             json!({"type": "ClusterIP", "clusterIP": "10.43.0.1", "clusterIPs": ["10.43.0.1"],
             "ports": [{"port": 443, "protocol": "TCP"}]}),
@@ -337,7 +343,7 @@ fn services() {
             "s ClusterIP None <none> <none> 24h | <none>",
         ),
     ] {
-        assert_eq!(show(kinds::SERVICE, &service(spec, status)), want);
+        assert_eq!(format_row(kinds::SERVICE, &service(spec, status)), expected);
     }
 }
 
@@ -350,12 +356,12 @@ fn nodes() {
             "addresses": [{"type": "Hostname", "address": "n1"}, {"type": "InternalIP", "address": "10.0.0.5"}],
             "nodeInfo": {"kubeletVersion": "v1.36.0", "osImage": "Debian 12", "kernelVersion": "6.1"}}});
     assert_eq!(
-        show(kinds::NODE, &node),
+        format_row(kinds::NODE, &node),
         "n1 Ready,SchedulingDisabled db,worker 24h v1.36.0 | 10.0.0.5 <none> Debian 12 6.1 <unknown>"
     );
     let lost = json!({"metadata": {"name": "n2", "creationTimestamp": "2026-01-01T00:00:00Z"},
         "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
-    assert!(show(kinds::NODE, &lost).starts_with("n2 NotReady <none> 24h "));
+    assert!(format_row(kinds::NODE, &lost).starts_with("n2 NotReady <none> 24h "));
 }
 
 #[test]
@@ -365,11 +371,11 @@ fn workloads() {
         "spec": {"replicas": 3, "selector": {"matchLabels": {"app": "d"}}, "template": template},
         "status": {"replicas": 3, "readyReplicas": 2, "updatedReplicas": 1, "availableReplicas": 2}});
     assert_eq!(
-        show(kinds::DEPLOYMENT, &object),
+        format_row(kinds::DEPLOYMENT, &object),
         "d 2/3 1 2 10m | a,b a:1,b:1 app=d"
     );
     assert_eq!(
-        show(kinds::REPLICA_SET, &object),
+        format_row(kinds::REPLICA_SET, &object),
         "d 3 3 2 10m | a,b a:1,b:1 app=d"
     );
 }
@@ -382,22 +388,25 @@ fn endpoints_of_services() {
     let object = json!({"metadata": {"name": "e", "creationTimestamp": "2026-01-01T23:59:00Z"},
         "subsets": [{"addresses": addresses, "ports": [{"port": 80}]}]});
     assert_eq!(
-        show(kinds::ENDPOINTS, &object),
+        format_row(kinds::ENDPOINTS, &object),
         "e 10.0.0.1:80,10.0.0.2:80,10.0.0.3:80 + 2 more... 60s | "
     );
     let empty = json!({"metadata": {"name": "e"}});
-    assert_eq!(show(kinds::ENDPOINTS, &empty), "e <none> <unknown> | ");
+    assert_eq!(
+        format_row(kinds::ENDPOINTS, &empty),
+        "e <none> <unknown> | "
+    );
     let slice = json!({"metadata": {"name": "e-1", "creationTimestamp": "2026-01-01T23:59:00Z"},
         "addressType": "IPv4", "ports": [{"port": 80}, {"name": "web"}],
         "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["10.0.0.2"]}]});
     assert_eq!(
-        show(kinds::ENDPOINT_SLICE, &slice),
+        format_row(kinds::ENDPOINT_SLICE, &slice),
         "e-1 IPv4 80,web 10.0.0.1,10.0.0.2 60s | "
     );
     let empty = json!({"metadata": {"name": "e-1", "creationTimestamp": "2026-01-01T23:59:00Z"},
         "addressType": "IPv4"});
     assert_eq!(
-        show(kinds::ENDPOINT_SLICE, &empty),
+        format_row(kinds::ENDPOINT_SLICE, &empty),
         "e-1 IPv4 <unset> <unset> 60s | "
     );
 }
@@ -409,14 +418,14 @@ fn events() {
         "lastTimestamp": "2026-01-01T23:59:00Z", "source": {"component": "agent", "host": "n1"},
         "involvedObject": {"kind": "Pod", "name": "p", "fieldPath": "spec.containers{c}"}});
     assert_eq!(
-        show(kinds::EVENT, &core),
+        format_row(kinds::EVENT, &core),
         "60s Warning BackOff pod/p back-off | spec.containers{c} agent, n1 10m 4 p.1"
     );
     let new = json!({"metadata": {"name": "p.2"}, "type": "Normal", "reason": "Scheduled",
         "note": "bound", "eventTime": "2026-01-01T23:59:58.000000Z",
         "reportingController": "scheduler", "regarding": {"kind": "Pod", "name": "p"}});
     assert_eq!(
-        show(kinds::EVENTS_EVENT, &new),
+        format_row(kinds::EVENTS_EVENT, &new),
         "2s Normal Scheduled pod/p bound |  scheduler 2s 1 p.2"
     );
 }
@@ -424,7 +433,7 @@ fn events() {
 #[test]
 fn simple_kinds() {
     let meta = json!({"name": "x", "creationTimestamp": "2026-01-01T00:00:00Z"});
-    for (kind, object, want) in [
+    for (kind, object, expected) in [
         (
             kinds::NAMESPACE,
             json!({"metadata": meta, "status": {"phase": "Active"}}),
@@ -463,7 +472,7 @@ fn simple_kinds() {
             "x Role/r 24h | ann, bo  ns/sa",
         ),
     ] {
-        assert_eq!(show(kind, &object), want);
+        assert_eq!(format_row(kind, &object), expected);
     }
 }
 
@@ -490,14 +499,14 @@ fn rows_follow_include_object() {
     );
     assert_eq!(metadata["rows"][0]["object"]["metadata"]["name"], "p");
     assert_eq!(metadata["rows"][0]["conditions"][0]["reason"], "Succeeded");
-    let whole = table(
+    let full = table(
         kinds::POD,
         &items,
         IncludeObject::Object,
         now(),
         list_meta.clone(),
     );
-    assert_eq!(whole["rows"][0]["object"], object);
+    assert_eq!(full["rows"][0]["object"], object);
     let none = table(kinds::POD, &items, IncludeObject::None, now(), list_meta);
     assert!(none["rows"][0].get("object").is_none());
     assert_eq!(IncludeObject::parse(""), Some(IncludeObject::Metadata));

@@ -4,10 +4,10 @@ use super::{Errors, name};
 use crate::status::FieldError;
 
 /// Checks that an IP address is routable: not unspecified, loopback or link-local.
-pub(crate) fn routable(given: &str, path: &str, errors: &mut Errors) {
-    let Ok(address) = given.parse::<std::net::IpAddr>() else {
-        for detail in name::address(given) {
-            errors.push(FieldError::invalid(path, given, detail));
+pub(crate) fn routable(input: &str, path: &str, errors: &mut Errors) {
+    let Ok(address) = input.parse::<std::net::IpAddr>() else {
+        for detail in name::address(input) {
+            errors.push(FieldError::invalid(path, input, detail));
         }
         return;
     };
@@ -16,7 +16,7 @@ pub(crate) fn routable(given: &str, path: &str, errors: &mut Errors) {
         std::net::IpAddr::V6(address) => address.is_unicast_link_local(),
     };
     let detail = if address.is_unspecified() {
-        format!("may not be unspecified ({given})")
+        format!("may not be unspecified ({input})")
     } else if address.is_loopback() {
         "may not be in the loopback range (127.0.0.0/8, ::1/128)".to_owned()
     } else if link_local {
@@ -24,5 +24,5 @@ pub(crate) fn routable(given: &str, path: &str, errors: &mut Errors) {
     } else {
         return;
     };
-    errors.push(FieldError::invalid(path, given, detail));
+    errors.push(FieldError::invalid(path, input, detail));
 }

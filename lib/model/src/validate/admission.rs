@@ -38,7 +38,7 @@ pub(crate) fn webhooks(object: &Value, old: Option<&Value>, errors: &mut Errors)
 }
 
 fn check_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut Errors) {
-    qualified_name(text(hook, "name"), &format!("{path}.name"), errors);
+    check_webhook_name(text(hook, "name"), &format!("{path}.name"), errors);
     for (index, rule) in items(&hook["rules"]).iter().enumerate() {
         rules::rule(rule, &format!("{path}.rules[{index}]"), errors);
     }
@@ -75,14 +75,14 @@ fn check_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut E
         errors,
     );
     if !same_conditions {
-        let known = Declarations {
+        let declarations = Declarations {
             authorizer: true,
             ..Declarations::default()
         };
         let field_path = format!("{path}.matchConditions");
         conditions(
             &hook["matchConditions"],
-            known,
+            declarations,
             &VariableTypes::default(),
             &field_path,
             errors,
@@ -94,23 +94,23 @@ fn check_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut E
 
 /// Reports an error if an optional field is set to a value that is not in `allowed`.
 fn optional_one_of(value: &Value, path: &str, field: &str, allowed: &[&str], errors: &mut Errors) {
-    let given = text(value, field);
-    if !value[field].is_null() && !allowed.contains(&given) {
+    let input = text(value, field);
+    if !value[field].is_null() && !allowed.contains(&input) {
         let path = format!("{path}.{field}");
-        errors.push(FieldError::not_supported(path, given, allowed));
+        errors.push(FieldError::not_supported(path, input, allowed));
     }
 }
 
 /// Checks that a webhook name, which appears in denial messages, is a fully qualified domain name.
-fn qualified_name(given: &str, path: &str, errors: &mut Errors) {
-    let messages = name::subdomain(given);
-    if given.is_empty() {
+fn check_webhook_name(input: &str, path: &str, errors: &mut Errors) {
+    let messages = name::subdomain(input);
+    if input.is_empty() {
         errors.push(FieldError::required(path, ""));
     } else if !messages.is_empty() {
-        errors.push(FieldError::invalid(path, given, messages.join(",")));
-    } else if given.split('.').count() < 3 {
+        errors.push(FieldError::invalid(path, input, messages.join(",")));
+    } else if input.split('.').count() < 3 {
         let detail = "should be a domain with at least three segments separated by dots";
-        errors.push(FieldError::invalid(path, given, detail));
+        errors.push(FieldError::invalid(path, input, detail));
     }
 }
 
@@ -142,7 +142,7 @@ fn review_versions(versions: &Value, path: &str, errors: &mut Errors) {
 /// Validates the `matchConditions` of a webhook or policy.
 fn conditions(
     conditions: &Value,
-    known: Declarations,
+    declarations: Declarations,
     variables: &VariableTypes,
     path: &str,
     errors: &mut Errors,
@@ -155,9 +155,9 @@ fn conditions(
     for (index, condition) in all.iter().enumerate() {
         let path = format!("{path}[{index}]");
         let expression = Expression {
-            optional_one_of: known,
+            declarations,
             variables,
-            wanted: ExpectedType::Bool,
+            expected_type: ExpectedType::Bool,
         };
         expression.check(condition, "expression", &path, "", errors);
         let name = text(condition, "name");
@@ -177,20 +177,32 @@ fn conditions(
 
 /// The environment and the expected result type of a CEL expression.
 struct Expression<'a> {
-    optional_one_of: Declarations,
+    declarations: Declarations,
     variables: &'a VariableTypes,
-    wanted: ExpectedType,
+    expected_type: ExpectedType,
 }
 
 impl Expression<'_> {
-    /// Compiles the required expression in `field`. `missing` is the error detail if it is empty.
-    fn check(&self, value: &Value, field: &str, path: &str, missing: &str, errors: &mut Errors) {
+    /// Compiles the required expression in `field`. `required_detail` is the error detail if the expression is empty.
+    fn check(
+        &self,
+        value: &Value,
+        field: &str,
+        path: &str,
+        required_detail: &str,
+        errors: &mut Errors,
+    ) {
         let source = text(value, field);
         let path = format!("{path}.{field}");
         if source.trim().is_empty() {
-            return errors.push(FieldError::required(path, missing));
+            return errors.push(FieldError::required(path, required_detail));
         }
-        if let Err(detail) = compile(source, self.optional_one_of, self.variables, self.wanted) {
+        if let Err(detail) = compile(
+            source,
+            self.declarations,
+            self.variables,
+            self.expected_type,
+        ) {
             errors.push(FieldError::invalid(path, source, detail));
         }
     }

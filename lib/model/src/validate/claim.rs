@@ -117,14 +117,14 @@ fn source(source: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::invalid(path, kind, detail));
     }
     let namespace = text(source, "namespace");
-    for (part, given, messages) in [
+    for (part, input, messages) in [
         ("apiGroup", group, name::subdomain(group)),
         ("namespace", namespace, name::label(namespace)),
     ] {
-        for message in messages.into_iter().filter(|_| !given.is_empty()) {
+        for message in messages.into_iter().filter(|_| !input.is_empty()) {
             errors.push(FieldError::invalid(
                 format!("{path}.{part}"),
-                given,
+                input,
                 message,
             ));
         }

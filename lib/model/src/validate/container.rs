@@ -27,10 +27,10 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
         }
         for (index, container) in all.iter().enumerate() {
             let path = format!("{path}.{list}[{index}]");
-            let own = text(container, "name");
+            let declared_name = text(container, "name");
             name_and_image(container, &path, errors);
-            if !own.is_empty() && !names.insert(own.to_owned()) {
-                errors.push(FieldError::duplicate(format!("{path}.name"), own));
+            if !declared_name.is_empty() && !names.insert(declared_name.to_owned()) {
+                errors.push(FieldError::duplicate(format!("{path}.name"), declared_name));
             }
             restart::policy(container, &path, list, errors);
             if list == "ephemeralContainers" {
@@ -76,12 +76,16 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
 }
 
 fn name_and_image(container: &Value, path: &str, errors: &mut Errors) {
-    let own = text(container, "name");
-    if own.is_empty() {
+    let declared_name = text(container, "name");
+    if declared_name.is_empty() {
         errors.push(FieldError::required(format!("{path}.name"), ""));
     } else {
-        for message in name::label(own) {
-            errors.push(FieldError::invalid(format!("{path}.name"), own, message));
+        for message in name::label(declared_name) {
+            errors.push(FieldError::invalid(
+                format!("{path}.name"),
+                declared_name,
+                message,
+            ));
         }
     }
     let image = text(container, "image");
@@ -108,7 +112,7 @@ fn name_and_image(container: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// Validates `resizePolicy`, which specifies per resource whether a resize restarts the container.
-fn resize_policy(container: &Value, path: &str, pod_restarts: &str, errors: &mut Errors) {
+fn resize_policy(container: &Value, path: &str, pod_restart_policy: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for (index, policy) in items(&container["resizePolicy"]).iter().enumerate() {
         let path = format!("{path}.resizePolicy");
@@ -117,17 +121,17 @@ fn resize_policy(container: &Value, path: &str, pod_restarts: &str, errors: &mut
             errors.push(FieldError::duplicate(format!("{path}[{index}]"), resource));
         }
         let restart = text(policy, "restartPolicy");
-        for (given, supported) in [
+        for (input, supported) in [
             (resource, ["cpu", "memory"]),
             (restart, ["NotRequired", "RestartContainer"]),
         ] {
-            if given.is_empty() {
+            if input.is_empty() {
                 errors.push(FieldError::required(path.clone(), ""));
-            } else if !supported.contains(&given) {
-                errors.push(FieldError::not_supported(path.clone(), given, &supported));
+            } else if !supported.contains(&input) {
+                errors.push(FieldError::not_supported(path.clone(), input, &supported));
             }
         }
-        if pod_restarts == "Never" && restart != "NotRequired" {
+        if pod_restart_policy == "Never" && restart != "NotRequired" {
             let detail = "must be 'NotRequired' when `restartPolicy` is 'Never'";
             errors.push(FieldError::invalid(path, restart, detail));
         }
@@ -160,14 +164,18 @@ fn ports(container: &Value, path: &str, host_network: bool, errors: &mut Errors)
     let mut names = BTreeSet::new();
     for (index, port) in items(&container["ports"]).iter().enumerate() {
         let path = format!("{path}.ports[{index}]");
-        let own = text(port, "name");
-        if !own.is_empty() {
-            let messages = name::port_name(own);
-            if messages.is_empty() && !names.insert(own) {
-                errors.push(FieldError::duplicate(format!("{path}.name"), own));
+        let declared_name = text(port, "name");
+        if !declared_name.is_empty() {
+            let messages = name::port_name(declared_name);
+            if messages.is_empty() && !names.insert(declared_name) {
+                errors.push(FieldError::duplicate(format!("{path}.name"), declared_name));
             }
             for message in messages {
-                errors.push(FieldError::invalid(format!("{path}.name"), own, message));
+                errors.push(FieldError::invalid(
+                    format!("{path}.name"),
+                    declared_name,
+                    message,
+                ));
             }
         }
         let number = port["containerPort"].as_i64().unwrap_or(0);
@@ -207,7 +215,7 @@ fn ports(container: &Value, path: &str, host_network: bool, errors: &mut Errors)
 fn host_port_conflicts(
     container: &Value,
     path: &str,
-    taken: &mut BTreeSet<String>,
+    used: &mut BTreeSet<String>,
     errors: &mut Errors,
 ) {
     for (index, port) in items(&container["ports"]).iter().enumerate() {
@@ -220,7 +228,7 @@ fn host_port_conflicts(
             text(port, "protocol"),
             text(port, "hostIP")
         );
-        if !taken.insert(key.clone()) {
+        if !used.insert(key.clone()) {
             errors.push(FieldError::duplicate(
                 format!("{path}.ports[{index}].hostPort"),
                 key,
@@ -295,33 +303,33 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
 /// Validates a mount's `recursiveReadOnly`.
 fn recursive_read_only(mount: &Value, path: &str, errors: &mut Errors) {
     const FIELD: &str = "recursiveReadOnly";
-    let wanted = text(mount, FIELD);
+    let mode = text(mount, FIELD);
     let supported = FieldFormat::OneOf(&["Disabled", "Enabled", "IfPossible"]);
     field_format::check(&[(FIELD, supported)], mount, path, errors);
-    if wanted.is_empty() {
+    if mode.is_empty() {
         return;
     }
     let mut reject =
         |detail: &str| errors.push(FieldError::forbidden(format!("{path}.{FIELD}"), detail));
-    if wanted != "Disabled" && mount["readOnly"] != true {
+    if mode != "Disabled" && mount["readOnly"] != true {
         reject("may only be specified when readOnly is true");
     }
-    if wanted != "Disabled" && !matches!(text(mount, "mountPropagation"), "" | "None") {
+    if mode != "Disabled" && !matches!(text(mount, "mountPropagation"), "" | "None") {
         reject("may only be specified when mountPropagation is None or not specified");
     }
 }
 
 /// Checks that a path is relative and has no `..` segment.
-pub fn relative_path(given: &str, path: &str, errors: &mut Errors) {
-    if given.starts_with('/') {
-        errors.push(FieldError::invalid(path, given, "must be a relative path"));
+pub fn relative_path(input: &str, path: &str, errors: &mut Errors) {
+    if input.starts_with('/') {
+        errors.push(FieldError::invalid(path, input, "must be a relative path"));
     }
-    no_backsteps(given, path, errors);
+    no_backsteps(input, path, errors);
 }
 
-pub fn no_backsteps(given: &str, path: &str, errors: &mut Errors) {
-    if given.split('/').any(|part| part == "..") {
-        errors.push(FieldError::invalid(path, given, "must not contain '..'"));
+pub fn no_backsteps(input: &str, path: &str, errors: &mut Errors) {
+    if input.split('/').any(|part| part == "..") {
+        errors.push(FieldError::invalid(path, input, "must not contain '..'"));
     }
 }
 

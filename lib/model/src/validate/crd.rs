@@ -52,38 +52,38 @@ pub(crate) fn check(object: &Value, errors: &mut Errors) {
 
 /// Checks that a CRD's names are valid in URL paths and as type names.
 pub(crate) fn check_names(names: &Value, path: &str, errors: &mut Errors) {
-    let mut label = |field: String, given: &str, mixed: bool| {
-        let messages = if mixed {
-            name::label_1035(&given.to_lowercase())
+    let mut label = |field: String, input: &str, mixed_case: bool| {
+        let messages = if mixed_case {
+            name::label_1035(&input.to_lowercase())
         } else {
-            name::label_1035(given)
+            name::label_1035(input)
         };
         let is_item = field.ends_with(']');
-        if (is_item || !given.is_empty()) && !messages.is_empty() {
-            let allowed = match mixed {
+        if (is_item || !input.is_empty()) && !messages.is_empty() {
+            let allowed = match mixed_case {
                 true => "may have mixed case, but should otherwise match: ",
                 false => "",
             };
             let detail = format!("{allowed}{}", messages.join(","));
             errors.push(FieldError::invalid(
                 format!("{path}.{field}"),
-                given,
+                input,
                 detail,
             ));
         }
     };
-    for (field, mixed) in [
+    for (field, mixed_case) in [
         ("plural", false),
         ("singular", false),
         ("kind", true),
         ("listKind", true),
     ] {
-        label(field.to_owned(), text(names, field), mixed);
+        label(field.to_owned(), text(names, field), mixed_case);
     }
     for list in ["shortNames", "categories"] {
-        for (index, given) in items(&names[list]).iter().enumerate() {
-            let given = given.as_str().unwrap_or("");
-            label(format!("{list}[{index}]"), given, false);
+        for (index, input) in items(&names[list]).iter().enumerate() {
+            let input = input.as_str().unwrap_or("");
+            label(format!("{list}[{index}]"), input, false);
         }
     }
     let (kind, list) = (text(names, "kind"), text(names, "listKind"));
@@ -127,18 +127,19 @@ fn versions(versions: &[Value], errors: &mut Errors) {
     let mut all: Vec<(String, &Value, bool)> = Vec::new();
     for (index, version) in versions.iter().enumerate() {
         let path = format!("spec.versions[{index}]");
-        let given = text(version, "name");
-        let messages = name::label_1035(given);
+        let input = text(version, "name");
+        let messages = name::label_1035(input);
         if !messages.is_empty() {
             let detail = messages.join(",");
-            errors.push(FieldError::invalid(format!("{path}.name"), given, detail));
+            errors.push(FieldError::invalid(format!("{path}.name"), input, detail));
         }
         deprecation(version, &path, errors);
         all.push((path, version, status(version)));
     }
-    // Validate each part once if it is identical in all versions, or else per version.
+    // Validate each part (such as the schema or the subresources) once if it is identical in all versions, and
+    // otherwise per version.
     let any_status = versions.iter().any(status);
-    let each = |field: &str, common: &str| -> Vec<(String, &Value, bool)> {
+    let distinct_parts = |field: &str, common: &str| -> Vec<(String, &Value, bool)> {
         match all.first() {
             Some((_, version, _)) if is_identical(field) => {
                 vec![(format!("spec.{common}"), *version, any_status)]
@@ -149,17 +150,18 @@ fn versions(versions: &[Value], errors: &mut Errors) {
                 .collect(),
         }
     };
-    for (path, version, status) in each("schema", "validation") {
+    for (path, version, status) in distinct_parts("schema", "validation") {
         let path = format!("{path}.openAPIV3Schema");
         schema::check(&version["schema"]["openAPIV3Schema"], &path, status, errors);
     }
-    for (path, version, _) in each("subresources", "subresources") {
+    for (path, version, _) in distinct_parts("subresources", "subresources") {
         parts::scale(&version["subresources"]["scale"], &path, errors);
     }
-    for (path, version, _) in each("additionalPrinterColumns", "additionalPrinterColumns") {
+    for (path, version, _) in distinct_parts("additionalPrinterColumns", "additionalPrinterColumns")
+    {
         parts::columns(&version["additionalPrinterColumns"], &path, errors);
     }
-    for (path, version, _) in each("selectableFields", "selectableFields") {
+    for (path, version, _) in distinct_parts("selectableFields", "selectableFields") {
         let schema = &version["schema"]["openAPIV3Schema"];
         parts::selectable(&version["selectableFields"], schema, &path, errors);
     }
@@ -246,12 +248,12 @@ fn conversion(conversion: &Value, errors: &mut Errors) {
             invalid(message);
         }
     }
-    let known = |version: &Value| {
+    let supported = |version: &Value| {
         version
             .as_str()
             .is_some_and(|it| REVIEW_VERSIONS.contains(&it))
     };
-    if !reviews.iter().any(known) {
+    if !reviews.iter().any(supported) {
         let detail = format!(
             "must include at least one of {}",
             REVIEW_VERSIONS.join(", ")
@@ -269,26 +271,26 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
         let detail = "must have at least one stored version";
         return errors.push(FieldError::invalid(PATH, json!([]), detail));
     }
-    // More than one storage version is an error of its own.
+    // Check at most two storage versions. Having more than one is reported as a separate error.
     for version in versions.iter().filter(|it| it["storage"] == true).take(2) {
         if !stored.contains(&version["name"]) {
             let detail = format!("must have the storage version {}", text(version, "name"));
             errors.push(FieldError::invalid(PATH, json!(stored), detail));
         }
     }
-    let known: BTreeSet<_> = versions.iter().map(|it| it["name"].as_str()).collect();
+    let supported: BTreeSet<_> = versions.iter().map(|it| it["name"].as_str()).collect();
     for (index, version) in stored.iter().enumerate() {
-        if known.contains(&version.as_str()) {
+        if supported.contains(&version.as_str()) {
             continue;
         }
-        let given = version.as_str().unwrap_or("");
+        let input = version.as_str().unwrap_or("");
         let detail = format!(
-            "missing from spec.versions; {given} was previously a storage version, and must remain in spec.versions until a \
-             storage migration ensures no data remains persisted in {given} and removes {given} from status.storedVersions"
+            "missing from spec.versions; {input} was previously a storage version, and must remain in spec.versions until a \
+             storage migration ensures no data remains persisted in {input} and removes {input} from status.storedVersions"
         );
         errors.push(FieldError::invalid(
             format!("{PATH}[{index}]"),
-            given,
+            input,
             detail,
         ));
     }
@@ -299,25 +301,33 @@ pub(crate) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     let established = items(&old["status"]["conditions"])
         .iter()
         .any(|it| it["type"] == "Established" && it["status"] == "True");
-    let fixed = [("scope", ""), ("names", "kind")];
-    let always = [("group", ""), ("names", "plural")];
-    for (field, part) in fixed.iter().filter(|_| established).chain(&always) {
-        let of = |object: &Value| match *part {
+    let immutable_when_established = [("scope", ""), ("names", "kind")];
+    let always_immutable = [("group", ""), ("names", "plural")];
+    for (field, part) in immutable_when_established
+        .iter()
+        .filter(|_| established)
+        .chain(&always_immutable)
+    {
+        let value_of = |object: &Value| match *part {
             "" => object["spec"][*field].clone(),
             part => object["spec"][*field][part].clone(),
         };
-        if of(new) != of(old) {
+        if value_of(new) != value_of(old) {
             let dot = if part.is_empty() { "" } else { "." };
             let path = format!("spec.{field}{dot}{part}");
-            errors.push(FieldError::invalid(path, of(new), "field is immutable"));
+            errors.push(FieldError::invalid(
+                path,
+                value_of(new),
+                "field is immutable",
+            ));
         }
     }
 }
 
 /// Returns true if the group is reserved for Kubernetes (`k8s.io` or `kubernetes.io`).
 fn is_protected(group: &str) -> bool {
-    ["k8s.io", "kubernetes.io"].iter().any(|own| {
-        let before = group.strip_suffix(own);
+    ["k8s.io", "kubernetes.io"].iter().any(|domain| {
+        let before = group.strip_suffix(domain);
         before.is_some_and(|before| before.is_empty() || before.ends_with('.'))
     })
 }
@@ -327,20 +337,26 @@ pub fn approval(object: &Value) -> Option<(&'static str, &'static str, String)> 
     if !is_protected(text(&object["spec"], "group")) {
         return None;
     }
-    let given = meta::annotation(object, APPROVAL).unwrap_or("");
-    let url = trireme_formats::uri::parse_request_uri(given);
-    let needed = "protected groups must have approval annotation \"api-approved.kubernetes.io\"";
-    let see = "see https://github.com/kubernetes/enhancements/pull/1111";
-    Some(if given.is_empty() {
-        ("False", "MissingAnnotation", format!("{needed}, {see}"))
-    } else if given.starts_with("unapproved") {
-        let message = format!("not approved: {given:?}");
+    let input = meta::annotation(object, APPROVAL).unwrap_or("");
+    let url = trireme_formats::uri::parse_request_uri(input);
+    let requirement =
+        "protected groups must have approval annotation \"api-approved.kubernetes.io\"";
+    let reference = "see https://github.com/kubernetes/enhancements/pull/1111";
+    Some(if input.is_empty() {
+        (
+            "False",
+            "MissingAnnotation",
+            format!("{requirement}, {reference}"),
+        )
+    } else if input.starts_with("unapproved") {
+        let message = format!("not approved: {input:?}");
         ("False", "UnapprovedAnnotation", message)
     } else if url.is_ok_and(|url| !url.host.is_empty() && !url.scheme.is_empty()) {
-        ("True", "ApprovedAnnotation", format!("approved in {given}"))
+        ("True", "ApprovedAnnotation", format!("approved in {input}"))
     } else {
-        let message =
-            format!("{needed} with either a URL or a reason starting with \"unapproved\", {see}");
+        let message = format!(
+            "{requirement} with either a URL or a reason starting with \"unapproved\", {reference}"
+        );
         ("False", "InvalidAnnotation", message)
     })
 }
@@ -353,8 +369,8 @@ pub(crate) fn check_approval(new: &Value, old: Option<&Value>, errors: &mut Erro
         Some((_, reason_now, _)) if old.and_then(reason) == Some(reason_now) => {}
         Some((_, "MissingAnnotation", detail)) => errors.push(FieldError::required(path, detail)),
         Some((_, "InvalidAnnotation", detail)) => {
-            let given = meta::annotation(new, APPROVAL).unwrap_or("");
-            errors.push(FieldError::invalid(path, given, detail));
+            let input = meta::annotation(new, APPROVAL).unwrap_or("");
+            errors.push(FieldError::invalid(path, input, detail));
         }
         _ => {}
     }
@@ -364,7 +380,7 @@ pub(crate) fn check_approval(new: &Value, old: Option<&Value>, errors: &mut Erro
 pub(crate) fn unknown_formats(object: &Value) -> Vec<String> {
     let mut found = Vec::new();
     for version in items(&object["spec"]["versions"]) {
-        schema::each(&version["schema"]["openAPIV3Schema"], &mut |schema| {
+        schema::for_each_schema(&version["schema"]["openAPIV3Schema"], &mut |schema| {
             let format = text(schema, "format");
             if !format.is_empty()
                 && !trireme_formats::schema::is_known(text(schema, "type"), format)

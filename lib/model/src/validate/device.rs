@@ -15,8 +15,8 @@ pub fn devices(container: &Value, path: &str, volumes: &Index<'_>, errors: &mut 
     for (index, device) in items(&container["volumeDevices"]).iter().enumerate() {
         let field = |name: &str| format!("{path}.volumeDevices[{index}].{name}");
         let (name, device_path) = (text(device, "name"), text(device, "devicePath"));
-        let mut reject = |of: &str, value: &str, detail: &str| {
-            errors.push(FieldError::invalid(field(of), value, detail));
+        let mut reject = |field_name: &str, value: &str, detail: &str| {
+            errors.push(FieldError::invalid(field(field_name), value, detail));
         };
         if !name.is_empty() && !names.insert(name) {
             reject("name", name, "must be unique");

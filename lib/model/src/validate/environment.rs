@@ -49,12 +49,16 @@ pub fn environment(container: &Value, path: &str, errors: &mut Errors) {
     field_format::check(SOURCES, container, path, errors);
     for (index, variable) in items(&container["env"]).iter().enumerate() {
         let path = format!("{path}.env[{index}]");
-        let own = text(variable, "name");
-        if own.is_empty() {
+        let variable_name = text(variable, "name");
+        if variable_name.is_empty() {
             errors.push(FieldError::required(format!("{path}.name"), ""));
         } else {
-            for message in name::environment_name(own) {
-                errors.push(FieldError::invalid(format!("{path}.name"), own, message));
+            for message in name::environment_name(variable_name) {
+                errors.push(FieldError::invalid(
+                    format!("{path}.name"),
+                    variable_name,
+                    message,
+                ));
             }
         }
         if !variable["valueFrom"].is_null() {
@@ -124,7 +128,7 @@ pub fn files(owner: &Value, path: &str, volumes: &Index<'_>, errors: &mut Errors
 fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
     let source = &variable["valueFrom"];
     let path = format!("{path}.valueFrom");
-    let given: Vec<&str> = [
+    let set_fields: Vec<&str> = [
         "fieldRef",
         "resourceFieldRef",
         "configMapKeyRef",
@@ -134,7 +138,7 @@ fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
     .into_iter()
     .filter(|field| !source[*field].is_null())
     .collect();
-    if given.is_empty() {
+    if set_fields.is_empty() {
         let detail = "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`";
         errors.push(FieldError::invalid(path.clone(), "", detail));
     } else if !text(variable, "value").is_empty() {
@@ -143,7 +147,7 @@ fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
             "",
             "may not be specified when `value` is not empty",
         ));
-    } else if given.len() > 1 {
+    } else if set_fields.len() > 1 {
         errors.push(FieldError::invalid(
             path.clone(),
             "",

@@ -43,15 +43,15 @@ impl FieldFormat {
     pub const CONDITIONS: FieldFormat = FieldFormat::By(conditions);
 
     pub(crate) fn check(self, value: &Value, path: &str, errors: &mut Errors) {
-        let given = value.as_str().unwrap_or_default();
+        let string = value.as_str().unwrap_or_default();
         match self {
-            FieldFormat::Name(_) if given.is_empty() => {}
+            FieldFormat::Name(_) if string.is_empty() => {}
             FieldFormat::Name(problems) | FieldFormat::Filled(problems) => {
-                let problems = problems(given).into_iter();
-                errors.extend(problems.map(|message| FieldError::invalid(path, given, message)));
+                let problems = problems(string).into_iter();
+                errors.extend(problems.map(|message| FieldError::invalid(path, string, message)));
             }
-            FieldFormat::OneOf(supported) if !supported.contains(&given) => {
-                errors.push(FieldError::not_supported(path, given, supported));
+            FieldFormat::OneOf(supported) if !supported.contains(&string) => {
+                errors.push(FieldError::not_supported(path, string, supported));
             }
             FieldFormat::With(field) if text(value, field).is_empty() => {
                 errors.push(FieldError::required(format!("{path}.{field}"), ""));
@@ -80,14 +80,14 @@ impl FieldFormat {
 fn check_duplicates<'a>(
     keys: impl Iterator<Item = &'a Value>,
     path: &str,
-    end: &str,
+    suffix: &str,
     errors: &mut Errors,
 ) {
     let mut seen = std::collections::BTreeSet::new();
     for (index, key) in keys.enumerate() {
         if !seen.insert(key.to_string()) {
             errors.push(FieldError::duplicate(
-                format!("{path}[{index}]{end}"),
+                format!("{path}[{index}]{suffix}"),
                 key.clone(),
             ));
         }
@@ -112,12 +112,12 @@ fn conditions(list: &Value, path: &str, errors: &mut Errors) {
         let generation = [("observedGeneration", FieldFormat::NotNegative)];
         check(&generation, condition, &path, errors);
         let reason = text(condition, "reason");
-        let is_word = reason.starts_with(|first: char| first.is_ascii_alphabetic())
+        let is_valid_reason = reason.starts_with(|first: char| first.is_ascii_alphabetic())
             && !reason.ends_with([',', ':'])
             && reason
                 .chars()
                 .all(|it| it.is_ascii_alphanumeric() || "_,:".contains(it));
-        if !reason.is_empty() && !is_word {
+        if !reason.is_empty() && !is_valid_reason {
             let detail = "a condition reason must start with alphabetic character, optionally followed by a string of \
                           alphanumeric characters or '_,:', and must end with an alphanumeric character or '_'";
             errors.push(FieldError::invalid(
@@ -154,15 +154,15 @@ fn check_path(
     }
     let (step, rest) = pattern.split_once('.').unwrap_or((pattern, ""));
     let field = step.trim_end_matches("[]");
-    let below = &value[field];
-    if below.is_null() {
+    let child = &value[field];
+    if child.is_null() {
         return;
     }
     let path = [path, if path.is_empty() { "" } else { "." }, field].concat();
     if field == step {
-        return check_path(rest, field_format, below, &path, errors);
+        return check_path(rest, field_format, child, &path, errors);
     }
-    for (index, item) in items(below).iter().enumerate() {
+    for (index, item) in items(child).iter().enumerate() {
         check_path(
             rest,
             field_format,
@@ -189,14 +189,14 @@ mod tests {
 
     #[test]
     fn existing_errors_are_ratcheted_and_new_ones_rejected() {
-        let named = |hostname: &str, label: &str| {
+        let endpoints = |hostname: &str, label: &str| {
             json!({"metadata": {"name": "a", "namespace": "b", "labels": {"c": label}},
                 "subsets": [{"addresses": [{"ip": "10.0.0.1", "hostname": hostname}]}]})
         };
         let problems = |new, old| update(ENDPOINTS, &new, &old).len();
-        assert_eq!(problems(named("A", "new"), named("A", "old")), 0);
-        assert_eq!(problems(named("B", "old"), named("A", "old")), 1);
-        assert_eq!(problems(named("A", "old"), named("a", "old")), 1);
+        assert_eq!(problems(endpoints("A", "new"), endpoints("A", "old")), 0);
+        assert_eq!(problems(endpoints("B", "old"), endpoints("A", "old")), 1);
+        assert_eq!(problems(endpoints("A", "old"), endpoints("a", "old")), 1);
     }
 
     #[test]

@@ -100,6 +100,6 @@ pub(crate) fn read<S: Default + DeserializeOwned>(
     report
 }
 
-fn at(path: &str, field: &str, index: usize) -> String {
+fn item_path(path: &str, field: &str, index: usize) -> String {
     format!("{path}.{field}[{index}]")
 }

@@ -13,17 +13,17 @@ use crate::status::FieldError;
 pub const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;
 
 pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
-    let own_name = meta::name(object);
+    let object_name = meta::name(object);
     let rule = |name: &str| kind.rules().validate_name(name);
     check_generate_name(kind, object, errors);
-    if own_name.is_empty() {
+    if object_name.is_empty() {
         errors.push(FieldError::required(
             "metadata.name",
             "name or generateName is required",
         ));
     } else {
-        for message in rule(own_name) {
-            errors.push(FieldError::invalid("metadata.name", own_name, message));
+        for message in rule(object_name) {
+            errors.push(FieldError::invalid("metadata.name", object_name, message));
         }
     }
     let namespace = meta::namespace(object);
@@ -50,15 +50,19 @@ pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
 
 /// Validates `generateName`.
 fn check_generate_name(kind: &Kind, object: &Value, errors: &mut Errors) {
-    let given = meta::generate_name(object);
+    let generate_name = meta::generate_name(object);
     // A trailing dash is allowed, because a random suffix is appended.
-    let checked = match given.strip_suffix('-') {
+    let checked = match generate_name.strip_suffix('-') {
         Some(stem) => format!("{stem}a"),
-        None if given.is_empty() => return,
-        None => given.to_owned(),
+        None if generate_name.is_empty() => return,
+        None => generate_name.to_owned(),
     };
     for message in kind.rules().validate_name(&checked) {
-        errors.push(FieldError::invalid("metadata.generateName", given, message));
+        errors.push(FieldError::invalid(
+            "metadata.generateName",
+            generate_name,
+            message,
+        ));
     }
 }
 
@@ -90,10 +94,10 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
         ));
     }
     if meta::deletion_timestamp(old).is_some() {
-        let kept = BTreeSet::from_iter(meta::finalizers(old));
+        let existing_finalizers = BTreeSet::from_iter(meta::finalizers(old));
         let added: Vec<String> = meta::finalizers(new)
             .into_iter()
-            .filter(|finalizer| !kept.contains(finalizer))
+            .filter(|finalizer| !existing_finalizers.contains(finalizer))
             .collect();
         if !added.is_empty() {
             let detail = format!(
@@ -112,7 +116,7 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
     if !found.is_empty() {
         let mut existing = Errors::new();
         contents(kind, old, &mut existing);
-        super::remove_known(&mut found, &existing);
+        super::remove_existing(&mut found, &existing);
         errors.extend(found);
     }
 }
@@ -153,10 +157,10 @@ fn owners(list: &Value, errors: &mut Errors) {
             }
         }
         if owner["controller"].as_bool().unwrap_or(false) {
-            let this = format!("{}/{}", text(owner, "kind"), text(owner, "name"));
+            let current = format!("{}/{}", text(owner, "kind"), text(owner, "name"));
             if let Some(first) = &controller {
                 let detail = format!(
-                    "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
+                    "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {current}"
                 );
                 errors.push(FieldError::invalid(
                     "metadata.ownerReferences",
@@ -164,7 +168,7 @@ fn owners(list: &Value, errors: &mut Errors) {
                     detail,
                 ));
             } else {
-                controller = Some(this);
+                controller = Some(current);
             }
         }
     }

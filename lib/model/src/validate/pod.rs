@@ -68,12 +68,12 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
         ));
     }
     metadata::labels(&spec["nodeSelector"], &field("nodeSelector"), errors);
-    named(spec, path, "serviceAccountName", name::subdomain, errors);
-    named(spec, path, "nodeName", name::subdomain, errors);
-    named(spec, path, "hostname", name::label, errors);
-    named(spec, path, "hostnameOverride", name::subdomain, errors);
-    named(spec, path, "subdomain", name::label, errors);
-    named(spec, path, "priorityClassName", name::subdomain, errors);
+    check_optional_name(spec, path, "serviceAccountName", name::subdomain, errors);
+    check_optional_name(spec, path, "nodeName", name::subdomain, errors);
+    check_optional_name(spec, path, "hostname", name::label, errors);
+    check_optional_name(spec, path, "hostnameOverride", name::subdomain, errors);
+    check_optional_name(spec, path, "subdomain", name::label, errors);
+    check_optional_name(spec, path, "priorityClassName", name::subdomain, errors);
     for (index, alias) in items(&spec["hostAliases"]).iter().enumerate() {
         let path = format!("{path}.hostAliases[{index}]");
         for message in name::address(text(alias, "ip")) {
@@ -109,7 +109,7 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
             let detail = "must specify one of: `podGroupName`";
             errors.push(FieldError::invalid(path.clone(), group.clone(), detail));
         }
-        named(group, &path, "podGroupName", name::subdomain, errors);
+        check_optional_name(group, &path, "podGroupName", name::subdomain, errors);
     }
     if !spec["resources"].is_null() {
         resources::requirements(&spec["resources"], &field("resources"), errors);
@@ -117,19 +117,19 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-fn named(
+fn check_optional_name(
     spec: &Value,
     path: &str,
     field: &str,
     rule: fn(&str) -> Vec<String>,
     errors: &mut Errors,
 ) {
-    let given = text(spec, field);
-    if !given.is_empty() {
-        for message in rule(given) {
+    let value = text(spec, field);
+    if !value.is_empty() {
+        for message in rule(value) {
             errors.push(FieldError::invalid(
                 format!("{path}.{field}"),
-                given,
+                value,
                 message,
             ));
         }
@@ -235,8 +235,8 @@ fn host_namespaces(spec: &Value, path: &str, errors: &mut Errors) {
     {
         let name = text(sysctl, "name");
         let dotted = name.replace('/', ".");
-        for (host, own) in [("hostNetwork", &["net."][..]), ("hostIPC", &IPC_SYSCTLS)] {
-            if spec[host] == true && own.iter().any(|start| dotted.starts_with(start)) {
+        for (host, prefixes) in [("hostNetwork", &["net."][..]), ("hostIPC", &IPC_SYSCTLS)] {
+            if spec[host] == true && prefixes.iter().any(|start| dotted.starts_with(start)) {
                 let field = format!("{path}.securityContext.sysctls[{index}].name");
                 let detail = format!("may not be specified when '{host}' is true");
                 errors.push(FieldError::invalid(field, name, detail));
@@ -253,16 +253,16 @@ fn host_namespaces(spec: &Value, path: &str, errors: &mut Errors) {
 /// Validates user namespaces: `hostUsers: false` excludes host namespaces and block devices, and is required for
 /// `procMount: Unmasked`.
 fn user_namespace(spec: &Value, path: &str, errors: &mut Errors) {
-    let own = spec["hostUsers"] == false;
+    let has_user_namespace = spec["hostUsers"] == false;
     for field in ["hostNetwork", "hostPID", "hostIPC"] {
-        if own && spec[field] == true {
+        if has_user_namespace && spec[field] == true {
             let field = format!("{path}.{field}");
             errors.push(FieldError::forbidden(field, "when `hostUsers` is false"));
         }
     }
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for (index, container) in items(&spec[list]).iter().enumerate() {
-            if own && !items(&container["volumeDevices"]).is_empty() {
+            if has_user_namespace && !items(&container["volumeDevices"]).is_empty() {
                 let field = format!("{path}.{list}[{index}].volumeDevices");
                 errors.push(FieldError::forbidden(field, "when `hostUsers` is false"));
             }
@@ -272,7 +272,7 @@ fn user_namespace(spec: &Value, path: &str, errors: &mut Errors) {
                 let supported = ["Default", "Unmasked"];
                 one_of(context, &path, "procMount", &supported, errors);
             }
-            if !own && context["procMount"] == "Unmasked" {
+            if !has_user_namespace && context["procMount"] == "Unmasked" {
                 let detail = "`hostUsers` must be false to use `Unmasked`";
                 let field = format!("{path}.procMount");
                 errors.push(FieldError::invalid(field, "Unmasked", detail));
@@ -282,7 +282,7 @@ fn user_namespace(spec: &Value, path: &str, errors: &mut Errors) {
 }
 
 fn dns_config(spec: &Value, path: &str, errors: &mut Errors) {
-    /// The limit of glibc's resolver.
+    /// Maximum number of nameservers, which is the limit of glibc's resolver.
     const MAX_NAMESERVERS: usize = 3;
     const MAX_SEARCHES: usize = 32;
     let path = format!("{path}.dnsConfig");
@@ -474,13 +474,13 @@ fn tolerations(new: &Value, old: &Value, errors: &mut Errors) {
             .map(|map| map.remove("tolerationSeconds"));
         toleration.to_string()
     };
-    let kept: BTreeSet<String> = items(&new["tolerations"])
+    let new_tolerations: BTreeSet<String> = items(&new["tolerations"])
         .iter()
         .map(without_seconds)
         .collect();
     if !items(&old["tolerations"])
         .iter()
-        .all(|toleration| kept.contains(&without_seconds(toleration)))
+        .all(|toleration| new_tolerations.contains(&without_seconds(toleration)))
     {
         let detail = "existing toleration can not be modified except its tolerationSeconds";
         errors.push(FieldError::forbidden("spec.tolerations", detail));

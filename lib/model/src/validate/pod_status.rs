@@ -51,7 +51,7 @@ fn claims(pod: &Value, errors: &mut Errors) {
         .iter()
         .enumerate()
     {
-        // Kubernetes reports both errors on this field.
+        // Kubernetes reports both of the following errors on the `name` field.
         let path = format!("status.resourceClaimStatuses[{index}].name");
         if !claim_status["resourceClaimName"].is_null() {
             FieldFormat::NON_EMPTY_SUBDOMAIN.check(
@@ -96,11 +96,13 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         .iter()
         .enumerate()
     {
-        let ended = statuses
+        let previous_termination = statuses
             .get(super::text(after, "name"))
             .map(|before| &before["state"]["terminated"])
             .filter(|terminated| !terminated.is_null());
-        let Some(terminated) = ended else { continue };
+        let Some(terminated) = previous_termination else {
+            continue;
+        };
         let code = terminated["exitCode"].as_i64().unwrap_or(0);
         if !after["state"]["terminated"].is_null()
             || container::may_restart(&old["spec"], text(after, "name"), code)

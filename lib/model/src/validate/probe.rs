@@ -8,20 +8,22 @@ use crate::status::FieldError;
 const HANDLERS: [&str; 5] = ["exec", "httpGet", "tcpSocket", "grpc", "sleep"];
 
 fn handler(handler: &Value, path: &str, allowed: &[&str], errors: &mut Errors) {
-    let given: Vec<&str> = HANDLERS
+    let set_handlers: Vec<&str> = HANDLERS
         .into_iter()
         .filter(|kind| allowed.contains(kind) && !handler[*kind].is_null())
         .collect();
-    if given.is_empty() {
+    if set_handlers.is_empty() {
         errors.push(FieldError::required(path, "must specify a handler type"));
     }
-    for extra in given.iter().skip(1) {
+    for extra in set_handlers.iter().skip(1) {
         errors.push(FieldError::forbidden(
             format!("{path}.{extra}"),
             "may not specify more than 1 handler type",
         ));
     }
-    let Some(kind) = given.first() else { return };
+    let Some(kind) = set_handlers.first() else {
+        return;
+    };
     let path = format!("{path}.{kind}");
     let details = &handler[*kind];
     match *kind {
@@ -56,13 +58,13 @@ pub fn port_reference(port: &Value, path: &str, errors: &mut Errors) {
         Value::String(text) => name::port_name(text),
         other => name::port_number(other.as_i64().unwrap_or(0)),
     };
-    let shown = if port.is_null() {
+    let reported_value = if port.is_null() {
         Value::from(0)
     } else {
         port.clone()
     };
     for message in messages {
-        errors.push(FieldError::invalid(path, shown.clone(), message));
+        errors.push(FieldError::invalid(path, reported_value.clone(), message));
     }
 }
 

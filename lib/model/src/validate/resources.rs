@@ -120,12 +120,12 @@ pub fn requirements(requirements: &Value, path: &str, errors: &mut Errors) {
             continue;
         };
         let path = format!("{path}.requests");
-        let shown = limit.as_str().unwrap_or("");
+        let displayed = limit.as_str().unwrap_or("");
         if !is_native(resource) && requested != max {
-            let detail = format!("must be equal to {resource} limit of {shown}");
+            let detail = format!("must be equal to {resource} limit of {displayed}");
             errors.push(FieldError::invalid(path, request.clone(), detail));
         } else if requested.nanos() > max.nanos() {
-            let detail = format!("must be less than or equal to {resource} limit of {shown}");
+            let detail = format!("must be less than or equal to {resource} limit of {displayed}");
             errors.push(FieldError::invalid(path, request.clone(), detail));
         }
     }
@@ -133,9 +133,9 @@ pub fn requirements(requirements: &Value, path: &str, errors: &mut Errors) {
 
 /// Validates pod-level `resources` against those of the containers.
 pub fn pod_level(spec: &Value, path: &str, errors: &mut Errors) {
-    let (own, containers) = (&spec["resources"], items(&spec["containers"]));
+    let (pod_resources, containers) = (&spec["resources"], items(&spec["containers"]));
     for side in ["limits", "requests"] {
-        for (resource, value) in own[side].as_object().into_iter().flatten() {
+        for (resource, value) in pod_resources[side].as_object().into_iter().flatten() {
             let field = format!("{path}.resources.{side}[{resource}]");
             if !matches!(resource.as_str(), "cpu" | "memory") && !resource.starts_with("hugepages-")
             {
@@ -150,31 +150,34 @@ pub fn pod_level(spec: &Value, path: &str, errors: &mut Errors) {
             let Some(pod_amount) = amount(value) else {
                 continue;
             };
-            let of = |container: &Value| amount(&container["resources"][side][resource]);
+            let container_amount =
+                |container: &Value| amount(&container["resources"][side][resource]);
             if side == "limits" {
                 for (index, container) in containers.iter().enumerate() {
-                    if of(container).is_some_and(|one| one.nanos() > pod_amount.nanos()) {
+                    if container_amount(container)
+                        .is_some_and(|quantity| quantity.nanos() > pod_amount.nanos())
+                    {
                         let field =
                             format!("{path}.containers[{index}].resources.limits[{resource}]");
-                        let shown = container["resources"][side][resource].clone();
+                        let displayed = container["resources"][side][resource].clone();
                         let detail = format!(
                             "must be less than or equal to pod limits of {}",
                             text(value)
                         );
-                        errors.push(FieldError::invalid(field, shown, detail));
+                        errors.push(FieldError::invalid(field, displayed, detail));
                     }
                 }
                 continue;
             }
             let sum: i128 = containers
                 .iter()
-                .filter_map(of)
-                .map(|one| one.milli())
+                .filter_map(container_amount)
+                .map(|quantity| quantity.milli())
                 .sum();
             if sum > pod_amount.milli() {
-                let shown = Quantity::from_milli(i64::try_from(sum).unwrap_or(i64::MAX));
+                let displayed = Quantity::from_milli(i64::try_from(sum).unwrap_or(i64::MAX));
                 let detail = format!(
-                    "must be greater than or equal to aggregate container requests of {shown}"
+                    "must be greater than or equal to aggregate container requests of {displayed}"
                 );
                 errors.push(FieldError::invalid(field, value.clone(), detail));
             }

@@ -75,17 +75,21 @@ fn ports(spec: &Value, errors: &mut Errors) {
         (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (index, port) in all.iter().enumerate() {
         let path = format!("spec.ports[{index}]");
-        let own = text(port, "name");
-        if own.is_empty() {
+        let port_name = text(port, "name");
+        if port_name.is_empty() {
             if all.len() > 1 {
                 errors.push(FieldError::required(format!("{path}.name"), ""));
             }
         } else {
-            for message in name::label(own) {
-                errors.push(FieldError::invalid(format!("{path}.name"), own, message));
+            for message in name::label(port_name) {
+                errors.push(FieldError::invalid(
+                    format!("{path}.name"),
+                    port_name,
+                    message,
+                ));
             }
-            if !names.insert(own) {
-                errors.push(FieldError::duplicate(format!("{path}.name"), own));
+            if !names.insert(port_name) {
+                errors.push(FieldError::duplicate(format!("{path}.name"), port_name));
             }
         }
         let number = port["port"].as_i64().unwrap_or(0);
@@ -158,7 +162,8 @@ fn addresses(spec: &Value, errors: &mut Errors) {
 /// Validates `clusterIPs`, `ipFamilies` and `ipFamilyPolicy`, independently of the cluster's configuration.
 pub fn ip_families(spec: &Value, errors: &mut Errors) {
     const LIST: &str = "spec.clusterIPs";
-    /// More than two addresses are an error already, and each further error holds a copy of the whole list.
+    /// Maximum number of addresses that are checked. More than two is already an error, and each further error contains
+    /// a copy of the whole list.
     const MAX_CHECKED: usize = 8;
     let all = items(&spec["clusterIPs"]);
     let list_error = |detail: &str| FieldError::invalid(LIST, spec["clusterIPs"].clone(), detail);
@@ -175,7 +180,7 @@ pub fn ip_families(spec: &Value, errors: &mut Errors) {
     if all.len() > 2 {
         errors.push(list_error("may only hold up to 2 values"));
     }
-    let wanted = items(&spec["ipFamilies"]);
+    let families = items(&spec["ipFamilies"]);
     let mut found = BTreeSet::new();
     for (index, address) in all.iter().enumerate().take(MAX_CHECKED) {
         let address = address.as_str().unwrap_or("");
@@ -197,11 +202,11 @@ pub fn ip_families(spec: &Value, errors: &mut Errors) {
                 errors.push(list_error(
                     "may specify no more than one IP for each IP family",
                 ));
-            } else if let Some(wanted) = wanted.get(index).and_then(Value::as_str)
-                && wanted != family
+            } else if let Some(families) = families.get(index).and_then(Value::as_str)
+                && families != family
             {
                 let detail =
-                    format!("expected an {wanted} value as indicated by `ipFamilies[{index}]`");
+                    format!("expected an {families} value as indicated by `ipFamilies[{index}]`");
                 errors.push(FieldError::invalid(field, address, detail));
             }
             continue;
@@ -211,7 +216,7 @@ pub fn ip_families(spec: &Value, errors: &mut Errors) {
         }
     }
     let mut seen = BTreeSet::new();
-    for (index, family) in wanted.iter().enumerate() {
+    for (index, family) in families.iter().enumerate() {
         let (field, family) = (
             format!("spec.ipFamilies[{index}]"),
             family.as_str().unwrap_or(""),
@@ -287,8 +292,8 @@ fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
 }
 
 /// Validates an entry of `status.loadBalancer.ingress`.
-pub fn ingress(point: &Value, path: &str, errors: &mut Errors) {
-    if text(point, "ip").is_empty() && !point["ipMode"].is_null() {
+pub fn ingress(entry: &Value, path: &str, errors: &mut Errors) {
+    if text(entry, "ip").is_empty() && !entry["ipMode"].is_null() {
         let detail = "may not be specified when `ip` is not set";
         errors.push(FieldError::forbidden(format!("{path}.ipMode"), detail));
     }
@@ -315,22 +320,22 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
             "field is immutable",
         ));
     }
-    let mut keep = |field: &str, missing: &str| {
+    let mut check_unchanged = |field: &str, unset_detail: &str| {
         let (before, after) = (items(&old[field]), items(&new[field]));
-        for (index, kept) in before.iter().enumerate() {
+        for (index, stored) in before.iter().enumerate() {
             let detail = match after.get(index) {
-                Some(now) if now == kept => continue,
+                Some(now) if now == stored => continue,
                 Some(_) => "may not change once set",
-                None if index == 0 => missing,
+                None if index == 0 => unset_detail,
                 None => continue,
             };
             let path = format!("spec.{field}[{index}]");
             errors.push(FieldError::invalid(path, new[field].clone(), detail));
         }
     };
-    keep("clusterIPs", "primary clusterIP can not be unset");
+    check_unchanged("clusterIPs", "primary clusterIP can not be unset");
     // A headless Service has no allocated IPs, so its IP families may change.
     if text(old, "clusterIP") != "None" && text(new, "clusterIP") != "None" {
-        keep("ipFamilies", "primary ipFamily can not be unset");
+        check_unchanged("ipFamilies", "primary ipFamily can not be unset");
     }
 }

@@ -29,16 +29,20 @@ pub fn volumes(list: &Value, path: &str, errors: &mut Errors) -> BTreeSet<String
     let mut names = BTreeSet::new();
     for (index, volume) in items(list).iter().enumerate() {
         let path = format!("{path}[{index}]");
-        let own = text(volume, "name");
-        if own.is_empty() {
+        let volume_name = text(volume, "name");
+        if volume_name.is_empty() {
             errors.push(FieldError::required(format!("{path}.name"), ""));
         } else {
-            let messages = name::label(own);
-            if messages.is_empty() && !names.insert(own.to_owned()) {
-                errors.push(FieldError::duplicate(format!("{path}.name"), own));
+            let messages = name::label(volume_name);
+            if messages.is_empty() && !names.insert(volume_name.to_owned()) {
+                errors.push(FieldError::duplicate(format!("{path}.name"), volume_name));
             }
             for message in messages {
-                errors.push(FieldError::invalid(format!("{path}.name"), own, message));
+                errors.push(FieldError::invalid(
+                    format!("{path}.name"),
+                    volume_name,
+                    message,
+                ));
             }
         }
         source(volume, &path, errors);
@@ -141,11 +145,11 @@ fn mode(value: &Value, path: &str, field: &str, errors: &mut Errors) {
 
 /// Checks that a source's `path` is set and has no `..` segment.
 pub fn absolute_path(source: &Value, path: &str, errors: &mut Errors) {
-    let given = text(source, "path");
-    if given.is_empty() {
+    let input = text(source, "path");
+    if input.is_empty() {
         errors.push(FieldError::required(format!("{path}.path"), ""));
     } else {
-        no_backsteps(given, &format!("{path}.path"), errors);
+        no_backsteps(input, &format!("{path}.path"), errors);
     }
 }
 
@@ -173,12 +177,12 @@ pub fn host_path(source: &Value, path: &str, errors: &mut Errors) {
 
 pub fn nfs(source: &Value, path: &str, errors: &mut Errors) {
     required(source, path, "server", errors);
-    let given = text(source, "path");
-    if given.is_empty() {
+    let input = text(source, "path");
+    if input.is_empty() {
         errors.push(FieldError::required(format!("{path}.path"), ""));
-    } else if !given.starts_with('/') {
+    } else if !input.starts_with('/') {
         let detail = "must be an absolute path";
-        errors.push(FieldError::invalid(format!("{path}.path"), given, detail));
+        errors.push(FieldError::invalid(format!("{path}.path"), input, detail));
     }
 }
 
@@ -230,11 +234,11 @@ fn key_paths(list: &Value, path: &str, errors: &mut Errors) {
 /// Validates the path of a file in a volume, which must be relative and must not escape it.
 fn file_path(item: &Value, path: &str, errors: &mut Errors) {
     required(item, path, "path", errors);
-    let given = text(item, "path");
+    let input = text(item, "path");
     let path = format!("{path}.path");
-    relative_path(given, &path, errors);
-    if given.starts_with("..") && !given.starts_with("../") && given != ".." {
-        errors.push(FieldError::invalid(path, given, "must not start with '..'"));
+    relative_path(input, &path, errors);
+    if input.starts_with("..") && !input.starts_with("../") && input != ".." {
+        errors.push(FieldError::invalid(path, input, "must not start with '..'"));
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) fn client(config: &Value, path: &str, errors: &mut Errors) {
         config.get("service"),
     ) {
         (Some(url), None) => address(url, &format!("{path}.url"), errors),
-        (None, Some(of)) => service(of, &format!("{path}.service"), errors),
+        (None, Some(reference)) => service(reference, &format!("{path}.service"), errors),
         _ => errors.push(FieldError::required(
             path,
             "exactly one of url or service is required",
@@ -91,18 +91,22 @@ fn service(service: &Value, path: &str, errors: &mut Errors) {
         let detail = format!("port is not valid: {}", problems.join(", "));
         errors.push(FieldError::invalid(format!("{path}.port"), port, detail));
     }
-    let given = text(service, "path");
-    if given.is_empty() || given == "/" {
+    let service_path = text(service, "path");
+    if service_path.is_empty() || service_path == "/" {
         return;
     }
     let mut invalid = |detail: String| {
-        errors.push(FieldError::invalid(format!("{path}.path"), given, detail));
+        errors.push(FieldError::invalid(
+            format!("{path}.path"),
+            service_path,
+            detail,
+        ));
     };
-    let segments = match given.strip_prefix('/') {
+    let segments = match service_path.strip_prefix('/') {
         Some(segments) => segments,
         None => {
             invalid("must start with a '/'".to_owned());
-            given
+            service_path
         }
     };
     let segments = segments.strip_suffix('/').unwrap_or(segments);

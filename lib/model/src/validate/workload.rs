@@ -40,15 +40,15 @@ pub fn selector(spec: &Value, noun: &str, errors: &mut Errors) {
 /// Validates the pod template of a workload that has a LabelSelector.
 pub fn template(spec: &Value, errors: &mut Errors) {
     let selector = &spec["selector"];
-    let selected = |labels: &Value| !selector.is_null() && selects(selector, labels);
-    template_for(spec, selected, errors);
+    let is_selected = |labels: &Value| !selector.is_null() && selects(selector, labels);
+    template_for(spec, is_selected, errors);
 }
 
 /// Validates the pod template of a long-running workload. The selector must match it, and its restart policy must be
 /// `Always`.
-pub fn template_for(spec: &Value, selected: impl Fn(&Value) -> bool, errors: &mut Errors) {
+pub fn template_for(spec: &Value, is_selected: impl Fn(&Value) -> bool, errors: &mut Errors) {
     if !spec["template"].is_null() {
-        selects_template(spec, selected, errors);
+        check_template_labels(spec, is_selected, errors);
     }
     template_of(spec, "spec", errors);
     let pod = &spec["template"]["spec"];
@@ -99,15 +99,15 @@ pub fn template_of(spec: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// Reports an error if a workload's LabelSelector does not match its template.
-pub fn selected(spec: &Value, errors: &mut Errors) {
+pub fn check_selector_matches(spec: &Value, errors: &mut Errors) {
     let selector = &spec["selector"];
-    selects_template(spec, |labels| selects(selector, labels), errors);
+    check_template_labels(spec, |labels| selects(selector, labels), errors);
 }
 
-fn selects_template(spec: &Value, selected: impl Fn(&Value) -> bool, errors: &mut Errors) {
+fn check_template_labels(spec: &Value, is_selected: impl Fn(&Value) -> bool, errors: &mut Errors) {
     let labels = &spec["template"]["metadata"]["labels"];
-    if !selected(labels) {
-        let shown = if labels.is_null() {
+    if !is_selected(labels) {
+        let reported_value = if labels.is_null() {
             Value::Object(serde_json::Map::new())
         } else {
             labels.clone()
@@ -115,15 +115,15 @@ fn selects_template(spec: &Value, selected: impl Fn(&Value) -> bool, errors: &mu
         let detail = "`selector` does not match template `labels`";
         errors.push(FieldError::invalid(
             "spec.template.metadata.labels",
-            shown,
+            reported_value,
             detail,
         ));
     }
 }
 
-/// Returns true if `labels` contains all the `wanted` labels.
-pub fn has_labels(wanted: &Value, labels: &Value) -> bool {
-    wanted
+/// Returns true if `labels` contains all the `required` labels.
+pub fn has_labels(required: &Value, labels: &Value) -> bool {
+    required
         .as_object()
         .into_iter()
         .flatten()

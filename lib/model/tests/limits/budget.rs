@@ -42,7 +42,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Returns the CPU time that `work` takes on this thread.
+/// Runs `work` and returns its result and the CPU time that it took on this thread.
 pub fn cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let now = || {
         let mut time = libc::timespec {
@@ -76,9 +76,15 @@ pub fn capped<T>(units: u32, mebibytes: isize, work: impl FnOnce() -> T) -> T {
     MEMORY.set((0, 0));
     let (result, time) = cpu_time(work);
     let peak = MEMORY.get().1 >> 20;
-    let at = std::panic::Location::caller();
-    println!("{at}: {time:?} of {cap:?}, {peak} of {mebibytes} MiB");
-    assert!(time <= cap, "took {time:?} of CPU; the cap is {cap:?}");
-    assert!(peak <= mebibytes, "took {peak} MiB; the cap is {mebibytes}");
+    let caller = std::panic::Location::caller();
+    println!("{caller}: {time:?} of {cap:?}, {peak} of {mebibytes} MiB");
+    assert!(
+        time <= cap,
+        "the work took {time:?} of CPU time, which exceeds the cap of {cap:?}"
+    );
+    assert!(
+        peak <= mebibytes,
+        "the work allocated {peak} MiB at its peak, which exceeds the cap of {mebibytes} MiB"
+    );
     result
 }

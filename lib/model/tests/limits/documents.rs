@@ -80,7 +80,7 @@ fn alias_expansion_is_bounded() {
             "limit of 2097152 bytes",
         );
     }
-    // A redefined anchor must not resolve to the large node after it.
+    // An alias of a redefined anchor must resolve to the redefinition, not to the large node that follows it.
     let redefined = format!("- &a x\n- &a y\n{}- &b {large}\n", "- *a\n".repeat(20_000));
     let (value, _) = capped(10, 32, || parse_yaml(redefined.as_bytes())).expect("small");
     assert_eq!(value[2], "y");
@@ -156,7 +156,7 @@ fn protobuf_is_bounded() {
         let meta = [field(1, version.as_bytes()), field(2, kind.as_bytes())].concat();
         [b"k8s\0".to_vec(), field(1, &meta), field(2, raw)].concat()
     };
-    // spec.versions[0].schema.openAPIV3Schema.not.not...: five messages and the levels of `not`.
+    // Builds `spec.versions[0].schema.openAPIV3Schema.not.not...`, whose depth is five messages plus `levels`.
     let crd = |levels: usize, innermost: Vec<u8>| {
         let schema = (0..levels).fold(innermost, |inner, _| field(28, &inner));
         let raw = field(2, &field(7, &field(4, &field(1, &schema))));
@@ -170,7 +170,7 @@ fn protobuf_is_bounded() {
         let error = decode(crd(levels, Vec::new())).expect_err("too deep");
         assert!(error.contains("the limit is 128 levels"), "{error}");
     }
-    // `exclusiveMaximum`, a boolean, as a long string: the error does not quote it.
+    // Send the boolean `exclusiveMaximum` as a long string. The error must not quote the string.
     let error = decode(crd(100, field(10, &vec![0; MAX_BODY_BYTES]))).expect_err("wrong type");
     assert!(error.len() < 1024);
     let containers = envelope(

@@ -183,6 +183,6 @@ fn schema_errors_and_defaults_are_bounded() {
     capped(10, 16, || schema.apply_defaults(&mut value));
     assert!(
         value.to_string().len() > MAX_BODY_BYTES,
-        "too large to be stored"
+        "defaulting should stop only after the object is too large to be stored"
     );
 }

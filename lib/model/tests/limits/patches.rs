@@ -114,7 +114,7 @@ fn merge_patches_of_long_lists_take_linear_time() {
 }
 
 #[test]
-fn a_strategic_patch_cannot_merge_into_one_list_over_and_over() {
+fn repeated_strategic_merges_into_one_list_are_limited() {
     let old = pod("a", variables("old"));
     let patch = json!({"spec": {"containers": list(ITEMS, |_| json!({"name": "a", "env": [{"name": "b"}]}))}});
     assert_rejected(

@@ -26,7 +26,7 @@ fn many_errors_take_linear_time_and_make_a_short_status() {
         .and_then(|it| it["causes"].as_array());
     assert_eq!(causes.map(Vec::len), Some(MAX_CAUSES));
 
-    // An update may keep the errors that the object was stored with.
+    // Errors that the stored object already has are ratcheted on update.
     let data: Value = (0..30_000).map(|it| (format!("/{it}"), "")).collect();
     let old =
         json!({"metadata": {"name": "a", "namespace": "a", "resourceVersion": "1"}, "data": data});
@@ -97,10 +97,10 @@ fn item(shape: Shape, number: usize) -> Value {
                 .iter()
                 .filter(|it| it.container == Container::One);
             let scalars = fields.filter(|it| matches!(it.shape, Shape::String | Shape::Int32));
-            let chosen = scalars
+            let selected = scalars
                 .enumerate()
                 .filter(|(at, it)| *at < 2 || it.name.ends_with("ort") || it.name == "name");
-            chosen
+            selected
                 .map(|(_, it)| (it.name, item(it.shape, number)))
                 .collect()
         }

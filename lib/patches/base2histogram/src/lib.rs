@@ -1,8 +1,8 @@
 //! Minimal replacement for `base2histogram`: the subset that openraft uses.
 //!
 //! openraft records its batch sizes in these histograms. On first use, the original crate fills lookup tables for
-//! sixteen bucket widths, 26 MB in every server, although only one is used. This version computes the bucket instead,
-//! with four buckets per power of two as in that table, so percentiles are accurate to within 25 %.
+//! sixteen bucket widths, 26 MB in every server, although only one table is used. This version computes the bucket
+//! instead. Like that table, it has four buckets per power of two, so percentiles are accurate to within 25 %.
 //!
 //! Time windows, other bucket widths and ASCII charts are omitted. Only openraft's `runtime-stats` feature needs them,
 //! and it is disabled.

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 
-/// Default number of list elements to display: the first ones and the last.
+/// Default maximum number of list elements to display. Longer lists show their first elements and their last element.
 const DEFAULT_LIMIT: usize = 5;
 
 /// Displays the value, or `None`.

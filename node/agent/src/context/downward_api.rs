@@ -39,16 +39,16 @@ fn quoted(text: &str) -> String {
     out
 }
 
-fn lines(map: Option<&BTreeMap<String, String>>) -> String {
+fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
     let all = map.into_iter().flatten();
-    let made: Vec<String> = all
+    let entries: Vec<String> = all
         .map(|(key, value)| format!("{key}={}", quoted(value)))
         .collect();
-    made.join("\n")
+    entries.join("\n")
 }
 
 /// Joins the primary and, if present, the secondary IP address with a comma.
-fn list(ip: &str, second: &Option<String>) -> String {
+fn join_ips(ip: &str, second: &Option<String>) -> String {
     let all = iter::once(ip).chain(second.as_deref());
     all.collect::<Vec<_>>().join(",")
 }
@@ -56,7 +56,7 @@ fn list(ip: &str, second: &Option<String>) -> String {
 /// Returns the value of the selected field, or an error if the field path is unsupported.
 pub(crate) fn field(
     pod: &Pod,
-    facts: &DownwardValues,
+    values: &DownwardValues,
     selector: &ObjectFieldSelector,
 ) -> Result<String, String> {
     let path = selector.field_path.as_str();
@@ -84,14 +84,14 @@ pub(crate) fn field(
         "metadata.name" => Ok(text(pod.metadata.name.as_ref())),
         "metadata.namespace" => Ok(text(pod.metadata.namespace.as_ref())),
         "metadata.uid" => Ok(text(pod.metadata.uid.as_ref())),
-        "metadata.labels" => Ok(lines(pod.metadata.labels.as_ref())),
-        "metadata.annotations" => Ok(lines(pod.metadata.annotations.as_ref())),
-        "spec.nodeName" => Ok(facts.node_name.clone()),
+        "metadata.labels" => Ok(format_map(pod.metadata.labels.as_ref())),
+        "metadata.annotations" => Ok(format_map(pod.metadata.annotations.as_ref())),
+        "spec.nodeName" => Ok(values.node_name.clone()),
         "spec.serviceAccountName" => Ok(text(spec.and_then(|s| s.service_account_name.as_ref()))),
-        "status.hostIP" => Ok(facts.host_ip.clone()),
-        "status.hostIPs" => Ok(list(&facts.host_ip, &facts.second_host_ip)),
-        "status.podIP" => Ok(facts.pod_ip.clone()),
-        "status.podIPs" => Ok(list(&facts.pod_ip, &facts.second_pod_ip)),
+        "status.hostIP" => Ok(values.host_ip.clone()),
+        "status.hostIPs" => Ok(join_ips(&values.host_ip, &values.second_host_ip)),
+        "status.podIP" => Ok(values.pod_ip.clone()),
+        "status.podIPs" => Ok(join_ips(&values.pod_ip, &values.second_pod_ip)),
         other => Err(format!("unsupported fieldPath: {other}")),
     }
 }
@@ -99,15 +99,15 @@ pub(crate) fn field(
 /// Returns the selected resource request or limit, divided by the divisor and rounded up.
 pub(crate) fn resource(
     containers: &[Container],
-    own: Option<&str>,
-    facts: &DownwardValues,
+    default_container: Option<&str>,
+    values: &DownwardValues,
     selector: &ResourceFieldSelector,
 ) -> Result<String, String> {
     let name = selector
         .container_name
         .as_deref()
         .filter(|name| !name.is_empty())
-        .or(own);
+        .or(default_container);
     let container = containers
         .iter()
         .find(|c| Some(c.name.as_str()) == name)
@@ -125,9 +125,9 @@ pub(crate) fn resource(
         Some(Quantity::parse(&found?.0).ok()?.milli())
     };
     let node = match resource {
-        "cpu" => facts.node_cpu_milli,
-        "memory" => facts.node_memory_bytes.saturating_mul(1000),
-        "ephemeral-storage" => facts.node_storage_bytes.saturating_mul(1000),
+        "cpu" => values.node_cpu_milli,
+        "memory" => values.node_memory_bytes.saturating_mul(1000),
+        "ephemeral-storage" => values.node_storage_bytes.saturating_mul(1000),
         _ => 0,
     };
     let value = match table {
@@ -167,7 +167,7 @@ mod tests {
                 {"name": "app", "resources": {"limits": {"cpu": "1500m", "memory": "64Mi"}}}]}
         }))
         .unwrap();
-        let facts = DownwardValues {
+        let values = DownwardValues {
             node_name: "n1".into(),
             host_ip: "192.168.1.2".into(),
             pod_ip: "10.42.0.5".into(),
@@ -177,7 +177,7 @@ mod tests {
         };
         let of = |path: &str| {
             let selector = serde_json::from_value(json!({"fieldPath": path})).unwrap();
-            field(&pod, &facts, &selector)
+            field(&pod, &values, &selector)
         };
         assert_eq!(
             of("metadata.labels").unwrap(),
@@ -191,7 +191,7 @@ mod tests {
         let containers = pod.spec.as_ref().unwrap().containers.clone();
         let amount = |value: serde_json::Value| {
             let selector = serde_json::from_value(value).unwrap();
-            resource(&containers, Some("app"), &facts, &selector)
+            resource(&containers, Some("app"), &values, &selector)
         };
         assert_eq!(amount(json!({"resource": "limits.cpu"})).unwrap(), "2");
         assert_eq!(

@@ -90,15 +90,15 @@ impl ObjectCache {
     }
 
     /// Replaces the set of objects that a pod references. Pass an empty set when the pod is deleted.
-    pub fn set_references(&self, uid: &str, wanted: &BTreeSet<Reference>) {
+    pub fn set_references(&self, uid: &str, referenced: &BTreeSet<Reference>) {
         let mut entries = self.entries();
         entries.retain(|reference, entry| {
-            if !wanted.contains(reference) {
+            if !referenced.contains(reference) {
                 entry.users.remove(uid);
             }
             !entry.users.is_empty()
         });
-        for reference in wanted {
+        for reference in referenced {
             let entry = entries
                 .entry(reference.clone())
                 .or_insert_with(|| self.start_watch(reference));
@@ -162,11 +162,11 @@ impl ObjectCache {
         if let Some(Some(object)) = cached {
             return Ok(Some(object));
         }
-        let got = self
+        let result = self
             .client
             .get(reference.kind.kind(), &reference.namespace, &reference.name)
             .await;
-        match got {
+        match result {
             Ok(object) => Ok(Some(Arc::new(object))),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(format!(

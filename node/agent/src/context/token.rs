@@ -77,9 +77,9 @@ impl Tokens {
         }
         match self.request(pod, projection, now).await {
             Ok(token) => {
-                let got = (token.text.clone(), token.expires_at);
+                let result = (token.text.clone(), token.expires_at);
                 self.cache().insert(key, token);
-                Ok(got)
+                Ok(result)
             }
             Err(error) => match self.cache().get(&key) {
                 Some(token) if token.expires_at > now => Ok((token.text.clone(), token.expires_at)),

@@ -35,7 +35,7 @@ impl ContainerEdits {
         let listed = lists
             .flat_map(|(_, list)| list.split(','))
             .map(str::to_owned);
-        let named = response
+        let cdi_names = response
             .cdi_devices
             .into_iter()
             .map(|it| it.name)
@@ -57,7 +57,7 @@ impl ContainerEdits {
             permissions: device.permissions,
         });
         ContainerEdits {
-            named,
+            named: cdi_names,
             environment: response.envs.into_iter().collect(),
             mounts: mounts.collect(),
             nodes: nodes.collect(),
@@ -73,11 +73,11 @@ impl ContainerEdits {
             (&mut self.annotations, &other.annotations),
         ] {
             for (name, value) in others {
-                let kept = &*own.entry(name.clone()).or_insert_with(|| value.clone());
-                if kept != value {
+                let first_value = &*own.entry(name.clone()).or_insert_with(|| value.clone());
+                if first_value != value {
                     tracing::warn!(
                         name,
-                        kept,
+                        first_value,
                         value,
                         "two device plugins set conflicting values; keeping the first"
                     );

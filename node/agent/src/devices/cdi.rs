@@ -21,7 +21,7 @@ const FILE_MAX_BYTES: u64 = 4 << 20;
 struct Edits {
     env: Option<Vec<String>>,
     device_nodes: Option<Vec<Node>>,
-    mounts: Option<Vec<Mounted>>,
+    mounts: Option<Vec<CdiMount>>,
     hooks: Option<Vec<Hook>>,
     additional_gids: Option<Vec<u32>>,
 }
@@ -37,7 +37,7 @@ struct Node {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Mounted {
+struct CdiMount {
     host_path: String,
     container_path: PathBuf,
     r#type: Option<String>,
@@ -65,7 +65,7 @@ pub(crate) fn resolve(
     if names.is_empty() {
         return Ok(());
     }
-    let (mut files, mut unread) = (Vec::new(), String::new());
+    let (mut files, mut read_error) = (Vec::new(), String::new());
     let entries = directories
         .iter()
         .flat_map(std::fs::read_dir)
@@ -78,24 +78,24 @@ pub(crate) fn resolve(
         {
             match read(&path) {
                 Ok(content) => files.push((path, content)),
-                Err(cause) => unread = format!("; {} cannot be read: {cause}", path.display()),
+                Err(cause) => read_error = format!("; {} cannot be read: {cause}", path.display()),
             }
         }
     }
     let mut used = BTreeSet::new();
     for name in &names {
-        let (kind, own) = name.split_once('=').unwrap_or_default();
+        let (kind, device_name) = name.split_once('=').unwrap_or_default();
         let of_kind = files.iter().filter(|(_, content)| content["kind"] == kind);
         let mut found = of_kind.filter_map(|(path, content)| {
             let device = content["devices"]
                 .as_array()?
                 .iter()
-                .find(|it| it["name"] == own)?;
+                .find(|it| it["name"] == device_name)?;
             Some((path, content, device))
         });
         let (path, content, device) = found.next().ok_or_else(|| {
             let spec_dirs = DIRECTORIES.join(" or ");
-            format!("unresolvable CDI device {name}: not defined by any spec file in {spec_dirs}{unread}")
+            format!("unresolvable CDI device {name}: not defined by any spec file in {spec_dirs}{read_error}")
         })?;
         let failed = |cause| format!("CDI device {name} in {}: {cause}", path.display());
         if let Some((other, ..)) = found.next().filter(|it| it.0.parent() == path.parent()) {

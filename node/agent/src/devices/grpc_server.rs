@@ -13,7 +13,7 @@ const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
 /// The default `SETTINGS_MAX_FRAME_SIZE`.
 const PAYLOAD_MAX_BYTES: usize = 16 * 1024;
-/// Size limit of a request message, which contains only a few names.
+/// Size limit of a request message. A registration request contains only a few short strings.
 const MESSAGE_MAX_BYTES: usize = 16 * 1024;
 /// Limit on concurrent streams per connection. Plugins make one call at a time.
 const MAX_STREAMS: usize = 16;
@@ -41,8 +41,8 @@ struct Frame {
     payload: Vec<u8>,
 }
 
-fn protocol_error(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn protocol_error(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 /// Reads one frame. Returns `None` at the end of the connection.
@@ -206,8 +206,8 @@ where
                 }
                 if all > 0 {
                     // Replenish the connection's flow-control window.
-                    let taken = u32::try_from(all).unwrap_or(0).to_be_bytes();
-                    put(&mut out, WINDOW_UPDATE, 0, 0, &taken);
+                    let increment = u32::try_from(all).unwrap_or(0).to_be_bytes();
+                    put(&mut out, WINDOW_UPDATE, 0, 0, &increment);
                 }
             }
             RST_STREAM => {

@@ -40,7 +40,7 @@ const PLUGIN_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit on the number of device plugin resources. Each adds an entry to the node status.
 const MAX_RESOURCES: usize = 256;
 
-/// The device plugin state, and what is needed to report its changes to pods and to the node status.
+/// The device plugin state, with the handles needed to report device changes to pods and to the node status.
 pub(crate) struct DeviceManager {
     pub context: Arc<NodeContext>,
     pub pods: Arc<PodIndex>,
@@ -58,7 +58,7 @@ struct Allocation {
 type Allocations = BTreeMap<String, BTreeMap<String, Allocation>>;
 
 /// A plugin and its registration number. The newest registration for a resource wins.
-struct Registered {
+struct RegisteredPlugin {
     number: u64,
     plugin: Plugin,
 }
@@ -67,7 +67,7 @@ struct Registered {
 struct State {
     ledger: Ledger,
     /// Plugins by resource name.
-    plugins: BTreeMap<String, Registered>,
+    plugins: BTreeMap<String, RegisteredPlugin>,
     registrations: u64,
     /// Allocations by pod UID.
     allocations: BTreeMap<String, Allocations>,
@@ -100,8 +100,8 @@ impl Devices {
                 continue;
             };
             for (container, resources) in &pod {
-                for (resource, held) in resources {
-                    let devices = held.devices.clone();
+                for (resource, allocated) in resources {
+                    let devices = allocated.devices.clone();
                     state
                         .ledger
                         .record_allocation(&uid, container, resource, devices);
@@ -210,7 +210,7 @@ impl Devices {
     /// Waits for the plugin to register again if the pod already has devices from it.
     async fn wait_for_plugin(&self, request: &DeviceRequest<'_>) {
         let mut updates = self.updates.subscribe();
-        let returned = async {
+        let registered = async {
             loop {
                 let awaits = self.state().ledger.awaits_plugin(request);
                 if !awaits || updates.changed().await.is_err() {
@@ -218,8 +218,8 @@ impl Devices {
                 }
             }
         };
-        // On a timeout, the ledger reports the error.
-        let _ = tokio::time::timeout(PLUGIN_REGISTRATION_TIMEOUT, returned).await;
+        // After a timeout, the allocation that follows fails with the ledger's error.
+        let _ = tokio::time::timeout(PLUGIN_REGISTRATION_TIMEOUT, registered).await;
     }
 
     /// Checkpoints a pod's allocations so that they survive an agent restart.
@@ -236,14 +236,14 @@ impl Devices {
         let mut state = self.state();
         state.ledger.release(uid);
         if state.allocations.remove(uid).is_some() {
-            // If removal fails, the next agent sees that the pod has terminated.
+            // A leftover file is harmless: after a restart, the agent sees that the pod has terminated.
             let _ = std::fs::remove_file(directory.devices());
         }
     }
 
     /// Prepares a container's devices and returns their container edits. Call this before each container start.
     pub async fn prepare(&self, uid: &str, container: &str) -> Result<ContainerEdits, String> {
-        let held = {
+        let allocated = {
             let state = self.state();
             let containers = state.allocations.get(uid);
             containers
@@ -251,7 +251,7 @@ impl Devices {
                 .cloned()
         };
         let mut all = ContainerEdits::default();
-        for (resource, allocation) in held.unwrap_or_default() {
+        for (resource, allocation) in allocated.unwrap_or_default() {
             let plugin = self.plugin(&resource);
             if let Some(plugin) = plugin {
                 plugin.pre_start(&allocation.devices).await?;
@@ -318,7 +318,7 @@ impl Devices {
         }
         state.registrations += 1;
         let number = state.registrations;
-        let registered = Registered { number, plugin };
+        let registered = RegisteredPlugin { number, plugin };
         state.plugins.insert(resource.to_owned(), registered);
         Ok(number)
     }

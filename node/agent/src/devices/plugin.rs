@@ -128,8 +128,8 @@ impl Plugin {
         Ok(DeviceStream(stream.await?))
     }
 
-    /// Calls `GetPreferredAllocation` to learn which free devices the plugin would add to the container's. The result
-    /// is advisory.
+    /// Calls `GetPreferredAllocation` to learn which of the `free` devices the plugin prefers to add to the `reusable`
+    /// ones. The result is advisory.
     pub async fn preferred_allocation(
         &self,
         reusable: &DeviceIds,
@@ -157,7 +157,8 @@ impl Plugin {
         Ok(first.map(|first| first.device_ids).unwrap_or_default())
     }
 
-    /// Calls `Allocate` and returns the container edits. `data` is the node's data directory.
+    /// Calls `Allocate` and returns the container edits. `data` is the node's data directory. The error for an empty
+    /// response uses the kubelet's wording.
     pub async fn allocate(
         &self,
         devices: &DeviceIds,

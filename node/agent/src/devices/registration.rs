@@ -211,7 +211,8 @@ async fn notify_change(manager: &DeviceManager, resource: &str) {
     manager.context.node_changed.notify_one();
 }
 
-/// Removes resources whose plugins did not return, after their zero capacity has been reported to the API server.
+/// Removes resources whose plugins did not register again, after their zero capacity has been reported to the API
+/// server.
 pub(crate) async fn remove_expired(manager: &DeviceManager, resources: &[String]) {
     if resources.is_empty() {
         return;

@@ -59,9 +59,9 @@ impl FakePlugin {
         std::mem::take(&mut *self.calls.lock().unwrap())
     }
 
-    fn record_call(&self, what: &str, devices: &[String]) {
+    fn record_call(&self, method: &str, devices: &[String]) {
         let mut calls = self.calls.lock().unwrap();
-        calls.push(format!("{what} {}", devices.join(" ")));
+        calls.push(format!("{method} {}", devices.join(" ")));
     }
 
     /// Serves the plugin on a socket in `directory` and connects to it.
@@ -73,10 +73,10 @@ impl FakePlugin {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let service = service.clone();
-                let answer = service_fn(move |request| service.clone().call(request));
+                let response = service_fn(move |request| service.clone().call(request));
                 tokio::spawn(async move {
                     let _ = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
-                        .serve_connection(TokioIo::new(stream), answer)
+                        .serve_connection(TokioIo::new(stream), response)
                         .await;
                 });
             }
@@ -122,14 +122,14 @@ impl DevicePlugin for FakePlugin {
         &self,
         request: Request<PreferredAllocationRequest>,
     ) -> Result<Response<PreferredAllocationResponse>, Status> {
-        let order = request.into_inner().container_requests.remove(0);
-        self.record_call("prefer", &order.available_device_ids);
-        let last = order.available_device_ids.last().cloned();
-        let answer = ContainerPreferredAllocationResponse {
+        let container_request = request.into_inner().container_requests.remove(0);
+        self.record_call("prefer", &container_request.available_device_ids);
+        let last = container_request.available_device_ids.last().cloned();
+        let response = ContainerPreferredAllocationResponse {
             device_ids: last.into_iter().collect(),
         };
         Ok(Response::new(PreferredAllocationResponse {
-            container_responses: vec![answer],
+            container_responses: vec![response],
         }))
     }
 
@@ -190,7 +190,7 @@ fn pod(uid: &str, containers: &[(&str, u32)]) -> Pod {
     .unwrap()
 }
 
-fn four() -> BTreeMap<String, bool> {
+fn four_devices() -> BTreeMap<String, bool> {
     let all = ["a", "b", "c", "d"].into_iter();
     all.map(|id| (id.to_owned(), true)).collect()
 }
@@ -205,7 +205,7 @@ async fn allocates_restores_and_releases_devices() {
     let plugin = fake.serve_and_connect(data, LONG_TIMEOUTS).await;
     let devices = Devices::open(data, NOW);
     let number = devices.register(DONGLE, plugin.clone()).unwrap();
-    assert!(devices.update_devices(DONGLE, number, four()));
+    assert!(devices.update_devices(DONGLE, number, four_devices()));
 
     let directory = PodDirectory::new(data, "p");
     let requesting_pod = pod("p", &[("init", 1), ("app", 2)]);
@@ -246,7 +246,7 @@ async fn allocates_restores_and_releases_devices() {
     assert_eq!(devices.device_counts(NOW).all[DONGLE], (0, 0));
     assert_eq!(devices.prepare("p", "app").await.as_ref(), Ok(&edits));
     let number = devices.register(DONGLE, plugin.clone()).unwrap();
-    devices.update_devices(DONGLE, number, four());
+    devices.update_devices(DONGLE, number, four_devices());
     let again = devices.allocate(&requesting_pod, &directory).await;
     assert_eq!(again.as_ref(), Ok(&health));
     assert_eq!(
@@ -262,8 +262,8 @@ async fn allocates_restores_and_releases_devices() {
     );
     devices.release("p", &directory);
     assert!(!directory.devices().exists());
-    let taken = devices.allocate(&pod("q", &[("app", 4)]), &other).await;
-    assert_eq!(taken.unwrap()["app"][DONGLE].len(), 4);
+    let allocated = devices.allocate(&pod("q", &[("app", 4)]), &other).await;
+    assert_eq!(allocated.unwrap()["app"][DONGLE].len(), 4);
 }
 
 #[tokio::test]
@@ -286,7 +286,7 @@ async fn failed_allocation_reports_cause_and_releases_devices() {
             .await;
         let devices = Devices::open(data.path(), NOW);
         let number = devices.register(DONGLE, plugin).unwrap();
-        devices.update_devices(DONGLE, number, four());
+        devices.update_devices(DONGLE, number, four_devices());
         let directory = PodDirectory::new(data.path(), "p");
         let rejected = devices.allocate(&pod("p", &[("app", 1)]), &directory).await;
         assert_eq!(rejected.unwrap_err(), expected);

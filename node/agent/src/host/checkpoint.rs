@@ -47,8 +47,8 @@ impl PodDirectory {
         self.root.join("volumes")
     }
 
-    /// Returns the directory of PVC records. It is separate from `volumes`, because the data that they point to must
-    /// outlive the pod.
+    /// Returns the directory of PVC records. It is separate from `volumes`, which is deleted with its contents, because
+    /// the data on a PVC must outlive the pod.
     pub fn claims(&self) -> PathBuf {
         self.root.join("claims")
     }

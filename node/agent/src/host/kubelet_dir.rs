@@ -21,7 +21,7 @@ pub(crate) fn driver_path(data: &Path, path: &Path) -> String {
 
 fn replace_prefix(path: &Path, from: &Path, to: &Path) -> PathBuf {
     match path.strip_prefix(from) {
-        Ok(below) => to.components().chain(below.components()).collect(),
+        Ok(relative) => to.components().chain(relative.components()).collect(),
         Err(_) => path.to_owned(),
     }
 }

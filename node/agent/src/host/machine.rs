@@ -19,7 +19,7 @@ pub(crate) struct Machine {
     pub architecture: &'static str,
 }
 
-fn line(path: &str) -> String {
+fn read_trimmed(path: &str) -> String {
     std::fs::read_to_string(path)
         .unwrap_or_default()
         .trim()
@@ -28,16 +28,16 @@ fn line(path: &str) -> String {
 
 /// Returns the boot ID, which changes at every reboot.
 pub(crate) fn boot_id() -> String {
-    line("/proc/sys/kernel/random/boot_id")
+    read_trimmed("/proc/sys/kernel/random/boot_id")
 }
 
 /// Returns the Linux security modules that are enabled on this host.
 pub(crate) fn security_modules() -> Modules {
     Modules {
-        app_armor: line("/sys/module/apparmor/parameters/enabled") == "Y",
+        app_armor: read_trimmed("/sys/module/apparmor/parameters/enabled") == "Y",
         // Until an SELinux policy is loaded, every process has the context `kernel`.
         selinux: Path::new("/sys/fs/selinux/enforce").exists()
-            && line("/proc/self/attr/current").trim_end_matches('\0') != "kernel",
+            && read_trimmed("/proc/self/attr/current").trim_end_matches('\0') != "kernel",
     }
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn memory_bytes() -> Option<(u64, u64)> {
 
 /// Resource usage of the whole host, calculated as the kubelet does.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Load {
+pub(crate) struct HostUsage {
     pub booted: Timestamp,
     /// CPU time used since boot.
     pub cpu_ns: u64,
@@ -93,12 +93,12 @@ pub(crate) struct Load {
     pub memory_rss_bytes: u64,
 }
 
-pub(crate) fn load() -> Option<Load> {
+pub(crate) fn load() -> Option<HostUsage> {
     let read = |path: &str| std::fs::read_to_string(path).ok();
     parse_load(&read("/proc/stat")?, &read("/proc/meminfo")?)
 }
 
-fn parse_load(stat: &str, meminfo: &str) -> Option<Load> {
+fn parse_load(stat: &str, meminfo: &str) -> Option<HostUsage> {
     /// The unit of `/proc/stat` times (`USER_HZ`), independent of the kernel's tick rate.
     const TICK_NS: u64 = 10_000_000;
     let field = |name: &str| stat.lines().find_map(|line| line.strip_prefix(name));
@@ -114,7 +114,7 @@ fn parse_load(stat: &str, meminfo: &str) -> Option<Load> {
     let memory = |name: &str| meminfo_bytes(meminfo, name);
     let total = memory("MemTotal")?;
     let usage = total.saturating_sub(memory("MemFree")?);
-    Some(Load {
+    Some(HostUsage {
         booted: Timestamp::from_second(field("btime ")?.trim().parse().ok()?).ok()?,
         cpu_ns: busy.saturating_mul(TICK_NS),
         memory_total_bytes: total,
@@ -126,8 +126,8 @@ fn parse_load(stat: &str, meminfo: &str) -> Option<Load> {
 
 /// Returns the current number of tasks and `pid_max`.
 pub(crate) fn processes() -> Option<(u64, u64)> {
-    let pid_max: u64 = line("/proc/sys/kernel/pid_max").parse().ok()?;
-    let load = line("/proc/loadavg");
+    let pid_max: u64 = read_trimmed("/proc/sys/kernel/pid_max").parse().ok()?;
+    let load = read_trimmed("/proc/loadavg");
     let tasks = load.split(' ').nth(3)?.split_once('/')?.1.parse().ok()?;
     Some((tasks, pid_max))
 }
@@ -151,10 +151,10 @@ impl Machine {
             cpus,
             memory_bytes: memory_bytes().map_or(0, |(_, total)| total),
             storage_bytes: disk_bytes(data).map_or(0, |(_, total)| total),
-            machine_id: line("/etc/machine-id"),
-            system_uuid: line("/sys/class/dmi/id/product_uuid"),
+            machine_id: read_trimmed("/etc/machine-id"),
+            system_uuid: read_trimmed("/sys/class/dmi/id/product_uuid"),
             boot_id: boot_id(),
-            kernel: line("/proc/sys/kernel/osrelease"),
+            kernel: read_trimmed("/proc/sys/kernel/osrelease"),
             os_image: pretty_name(&os_release).unwrap_or_else(|| "Linux".to_owned()),
             architecture,
         }

@@ -17,7 +17,8 @@ const MAX_PARALLEL_PULLS: usize = 4;
 /// A pull that takes longer than this is considered hung.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Delay before a pull's first progress event. The interval then doubles, which gives at most nine events.
+/// Delay before a pull's first progress event. The interval then doubles, which gives at most nine events within
+/// `PULL_TIMEOUT`.
 const INITIAL_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Reference prefix of the built-in images, which exist in no registry.

@@ -16,7 +16,7 @@ use trireme_model::kinds;
 /// How long a decision is cached, matching the kubelet's TTL for denials. This keeps frequent scrapes cheap for the API
 /// server.
 const CACHE_TTL: Duration = Duration::from_secs(30);
-/// Maximum number of cached decisions. Further callers are reviewed on every request.
+/// Maximum number of cached decisions. While the cache is full, an uncached token is reviewed on every request.
 const MAX_CACHE_ENTRIES: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -168,14 +168,14 @@ mod tests {
 
     #[test]
     fn parses_bearer_token() {
-        let of = |value: &str| {
+        let parse = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::AUTHORIZATION, value.parse().unwrap());
             bearer(&headers).map(str::to_owned)
         };
-        assert_eq!(of("Bearer abc"), Some("abc".to_owned()));
-        assert_eq!(of("Basic abc"), None);
-        assert_eq!(of("Bearer "), None);
+        assert_eq!(parse("Bearer abc"), Some("abc".to_owned()));
+        assert_eq!(parse("Basic abc"), None);
+        assert_eq!(parse("Bearer "), None);
         assert_eq!(bearer(&HeaderMap::new()), None);
     }
 }

@@ -110,7 +110,7 @@ fn select_attempt(
         .last_state
         .as_ref()
         .and_then(|state| state.terminated.as_ref());
-    let last = attempt_of(last.and_then(|ended| ended.container_id.as_ref()));
+    let last = attempt_of(last.and_then(|result| result.container_id.as_ref()));
     if previous {
         return last.ok_or_else(|| {
             format!("previous terminated container {container:?} in pod {pod:?} not found")
@@ -178,13 +178,14 @@ fn start_reader(
     container: &str,
     query: &str,
 ) -> Result<mpsc::Receiver<Bytes>, Response<Body>> {
-    let bad = |message| status_error(StatusCode::BAD_REQUEST, "BadRequest", message);
-    let options = LogOptions::from_query(query, Timestamp::now()).map_err(bad)?;
+    let bad_request = |message| status_error(StatusCode::BAD_REQUEST, "BadRequest", message);
+    let options = LogOptions::from_query(query, Timestamp::now()).map_err(bad_request)?;
     let Some(snapshot) = server.pods.find(namespace, pod) else {
         let message = format!("pod {namespace}/{pod} is not on this node");
         return Err(status_error(StatusCode::NOT_FOUND, "NotFound", message));
     };
-    let attempt = select_attempt(&snapshot, pod, container, options.previous).map_err(bad)?;
+    let attempt =
+        select_attempt(&snapshot, pod, container, options.previous).map_err(bad_request)?;
     let uid = snapshot.pod.metadata.uid.clone().unwrap_or_default();
     let path = PodDirectory::new(&server.context.config.data, &uid).log(container, attempt);
     let follow = server
@@ -230,7 +231,7 @@ impl Lines {
         }
         self.rest.drain(..begin);
         if self.rest.len() > LINE_MAX_BYTES {
-            // The shim splits lines at a much smaller size, so it did not write this one.
+            // The shim splits log lines at a much smaller size, so this line is not valid log output. Discard it.
             self.rest.clear();
         }
         Ok((true, true))
@@ -274,12 +275,12 @@ async fn read(
         {
             return Ok(());
         }
-        let opened = current
+        let open_inode = current
             .as_ref()
             .and_then(|lines| lines.file.metadata().ok())
             .map(|m| m.ino());
-        let named = std::fs::metadata(path).ok().map(|m| m.ino());
-        if named.is_some() && named != opened {
+        let inode_at_path = std::fs::metadata(path).ok().map(|m| m.ino());
+        if inode_at_path.is_some() && inode_at_path != open_inode {
             // The log was rotated. Drain the old file once more, since it may have grown before the rename.
             if let Some(lines) = &mut current
                 && !drain(lines, &mut formatter, sender).await?
@@ -303,7 +304,7 @@ async fn read(
         };
         tokio::select! {
             () = changed => {}
-            ended = handle.snapshot.changed() => if ended.is_err() {
+            result = handle.snapshot.changed() => if result.is_err() {
                 // The pod was deleted. Send the remaining output.
                 if let Some(lines) = &mut current {
                     drain(lines, &mut formatter, sender).await?;

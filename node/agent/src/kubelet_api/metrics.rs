@@ -24,15 +24,15 @@ impl Page {
     }
 
     /// Appends the CPU and memory usage of each container.
-    fn containers(&mut self, measured: &UsageSnapshot) {
-        let cpu = containers(measured).map(|(labels, it)| (labels, seconds(it.stats.cpu_usage_ns)));
+    fn containers(&mut self, usage: &UsageSnapshot) {
+        let cpu = containers(usage).map(|(labels, it)| (labels, seconds(it.stats.cpu_usage_ns)));
         self.family(
             "container_cpu_usage_seconds_total",
             MetricType::Counter,
             CPU,
             cpu,
         );
-        let memory = containers(measured)
+        let memory = containers(usage)
             .map(|(labels, it)| (labels, it.stats.memory_working_set_bytes as f64));
         self.family(
             "container_memory_working_set_bytes",
@@ -61,8 +61,8 @@ const CPU: &str = "Cumulative CPU time consumed, in core-seconds.";
 const MEMORY: &str = "Current working set, in bytes.";
 
 /// Returns every container with the kubelet's labels.
-fn containers(measured: &UsageSnapshot) -> impl Iterator<Item = (Labels, &ContainerUsage)> {
-    measured.pods.iter().flat_map(|pod| {
+fn containers(usage: &UsageSnapshot) -> impl Iterator<Item = (Labels, &ContainerUsage)> {
+    usage.pods.iter().flat_map(|pod| {
         pod.containers.iter().map(move |container| {
             let labels = labels(&[
                 ("container", &container.name),
@@ -78,10 +78,11 @@ fn seconds(cpu_ns: u64) -> f64 {
     cpu_ns as f64 / 1e9
 }
 
-/// Renders `/metrics`: the agent's own metrics plus container usage, which the first release exposes only at this path.
-pub(crate) fn agent(measured: &UsageSnapshot) -> String {
-    let mut page = Page::new(measured.at);
-    let containers = measured
+/// Renders `/metrics`: the agent's own metrics plus container usage. The usage is kept for compatibility with the first
+/// release, which exposes it only at this path.
+pub(crate) fn agent(usage: &UsageSnapshot) -> String {
+    let mut page = Page::new(usage.at);
+    let containers = usage
         .pods
         .iter()
         .map(|pod| pod.containers.len())
@@ -91,7 +92,7 @@ pub(crate) fn agent(measured: &UsageSnapshot) -> String {
             "kubelet_running_pods",
             "Number of running pods.",
             Labels::new(),
-            measured.pods.len(),
+            usage.pods.len(),
         ),
         (
             "kubelet_running_containers",
@@ -102,27 +103,27 @@ pub(crate) fn agent(measured: &UsageSnapshot) -> String {
     ] {
         page.family(name, MetricType::Gauge, help, [(labels, value as f64)]);
     }
-    page.containers(measured);
+    page.containers(usage);
     page.text
 }
 
 /// Renders `/metrics/resource`, the resource metrics used for autoscaling.
-pub(crate) fn resource(measured: &UsageSnapshot) -> String {
-    let mut page = Page::new(measured.at);
+pub(crate) fn resource(usage: &UsageSnapshot) -> String {
+    let mut page = Page::new(usage.at);
     let pods = || {
-        measured.pods.iter().map(|pod| {
+        usage.pods.iter().map(|pod| {
             let labels = labels(&[("namespace", &pod.namespace), ("pod", &pod.name)]);
             (labels, &pod.stats)
         })
     };
-    page.containers(measured);
+    page.containers(usage);
     page.family(
         "container_start_time_seconds",
         MetricType::Gauge,
         "Start time of the container since the Unix epoch, in seconds.",
-        containers(measured).map(|(labels, it)| (labels, it.started.as_millisecond() as f64 / 1e3)),
+        containers(usage).map(|(labels, it)| (labels, it.started.as_millisecond() as f64 / 1e3)),
     );
-    if let Some(load) = &measured.node {
+    if let Some(load) = &usage.node {
         let node = |value: f64| [(Labels::new(), value)];
         let used = node(seconds(load.cpu_ns));
         page.family(
@@ -151,10 +152,10 @@ pub(crate) fn resource(measured: &UsageSnapshot) -> String {
         MEMORY,
         pods().map(|(labels, stats)| (labels, stats.memory_working_set_bytes as f64)),
     );
-    // `scrape_error` is the older name.
+    // `scrape_error` is the kubelet's deprecated name for `resource_scrape_error`.
     for name in ["resource_scrape_error", "scrape_error"] {
         let help = "1 if there was an error while getting container metrics, 0 otherwise.";
-        let value = f64::from(u8::from(measured.incomplete));
+        let value = f64::from(u8::from(usage.incomplete));
         page.family(name, MetricType::Gauge, help, [(Labels::new(), value)]);
     }
     page.text
@@ -172,15 +173,15 @@ struct Row<'a> {
 impl Row<'_> {
     /// Returns the row's labels plus `more`, sorted by name.
     fn labels(&self, more: &[(&str, &str)]) -> Labels {
-        let of_pod =
+        let pod_field =
             |field: fn(&PodUsage) -> &String| self.pod.map_or("", |pod| field(pod).as_str());
         let mut pairs = vec![
             ("container", self.container),
             ("id", self.id),
             ("image", self.image),
             ("name", self.name),
-            ("namespace", of_pod(|pod| &pod.namespace)),
-            ("pod", of_pod(|pod| &pod.name)),
+            ("namespace", pod_field(|pod| &pod.namespace)),
+            ("pod", pod_field(|pod| &pod.name)),
         ];
         pairs.extend(more);
         pairs.sort_unstable();
@@ -190,17 +191,17 @@ impl Row<'_> {
 
 /// Renders `/metrics/cadvisor`, which dashboards use. It has one row for the machine and one for each pod and
 /// container.
-pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
-    let mut page = Page::new(measured.at);
+pub(crate) fn cadvisor(usage: &UsageSnapshot, cores: usize) -> String {
+    let mut page = Page::new(usage.at);
     let mut rows: Vec<(Row<'_>, Stats)> = Vec::new();
-    let whole = |id, pod| Row {
+    let aggregate_row = |id, pod| Row {
         container: "",
         id,
         image: "",
         name: "",
         pod,
     };
-    if let Some(load) = &measured.node {
+    if let Some(load) = &usage.node {
         let stats = Stats {
             cpu_usage_ns: load.cpu_ns,
             memory_usage_bytes: load.memory_usage_bytes,
@@ -208,7 +209,7 @@ pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
             memory_rss_bytes: load.memory_rss_bytes,
             processes: 0,
         };
-        rows.push((whole("/", None), stats));
+        rows.push((aggregate_row("/", None), stats));
         let size = [(Labels::new(), load.memory_total_bytes as f64)];
         page.family(
             "machine_memory_bytes",
@@ -224,8 +225,8 @@ pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
         "Number of logical CPU cores.",
         size,
     );
-    for pod in &measured.pods {
-        rows.push((whole(&pod.cgroup, Some(pod)), pod.stats.clone()));
+    for pod in &usage.pods {
+        rows.push((aggregate_row(&pod.cgroup, Some(pod)), pod.stats.clone()));
         for container in &pod.containers {
             let row = Row {
                 container: &container.name,
@@ -288,8 +289,8 @@ pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
         }),
     ];
     for (name, number) in network {
-        let samples = measured.pods.iter().flat_map(|pod| {
-            let row = whole(&pod.cgroup, Some(pod));
+        let samples = usage.pods.iter().flat_map(|pod| {
+            let row = aggregate_row(&pod.cgroup, Some(pod));
             pod.interfaces.iter().map(move |interface| {
                 let labels = row.labels(&[("interface", &interface.name)]);
                 (labels, number(interface) as f64)

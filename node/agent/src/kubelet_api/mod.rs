@@ -16,7 +16,7 @@ use crate::config::AgentConfig;
 use crate::context::NodeContext;
 use crate::context::pod_index::{PodIndex, PodSnapshot};
 use crate::error::AgentError;
-use crate::http_response::{Body, document, text};
+use crate::http_response::{Body, json_response, text};
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -52,7 +52,7 @@ const USERS: &[&str] = &[
 
 /// Returns an error response with a Kubernetes Status body, which API servers forward unchanged.
 pub(crate) fn status_error(code: StatusCode, reason: &str, message: String) -> Response<Body> {
-    let mut response = document(&json!({
+    let mut response = json_response(&json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
         "message": message, "reason": reason, "code": code.as_u16(),
     }));
@@ -62,12 +62,13 @@ pub(crate) fn status_error(code: StatusCode, reason: &str, message: String) -> R
 
 /// Builds the server's TLS configuration, which requests a client certificate from the cluster CA.
 pub(crate) fn tls(config: &AgentConfig) -> Result<Arc<rustls::ServerConfig>, AgentError> {
-    let failed =
-        |what: &str, error: &dyn std::fmt::Display| AgentError::Tls(format!("{what}: {error}"));
+    let failed = |operation: &str, error: &dyn std::fmt::Display| {
+        AgentError::Tls(format!("{operation}: {error}"))
+    };
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut server_config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| failed("protocol versions", &error))?
+        .map_err(|error| failed("failed to select protocol versions", &error))?
         .with_client_cert_verifier(config.trust.clone())
         .with_cert_resolver(config.identity.clone());
     server_config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -231,32 +232,32 @@ async fn handle_request(
         ["tunnel", namespace, pod, port] => {
             streams::tunnel(&server, request, namespace, pod, port).await
         }
-        ["pods"] | ["pods", ""] if get => document(&pods(&server, |_| true)),
+        ["pods"] | ["pods", ""] if get => json_response(&pods(&server, |_| true)),
         ["runningpods"] | ["runningpods", ""] if get => {
-            document(&pods(&server, |snapshot| snapshot.runtime.any_alive()))
+            json_response(&pods(&server, |snapshot| snapshot.runtime.any_alive()))
         }
-        ["configz"] if get => document(&configz::settings(&server.context.config)),
-        ["logs", ref below @ ..] if get => node_logs::serve(
+        ["configz"] if get => json_response(&configz::settings(&server.context.config)),
+        ["logs", ref segments @ ..] if get => node_logs::serve(
             node_logs::DIRECTORY.as_ref(),
-            &below.join("/"),
+            &segments.join("/"),
             request.uri().query(),
         ),
         ["stats", "summary"] if get => {
-            let measured = server.usage.measure(&server.pods, &server.runtime);
-            document(&summary::summary(&server.context, &measured))
+            let usage = server.usage.measure(&server.pods, &server.runtime);
+            json_response(&summary::summary(&server.context, &usage))
         }
         ["metrics"] if get => {
-            let measured = server.usage.measure(&server.pods, &server.runtime);
-            text(StatusCode::OK, metrics::agent(&measured))
+            let usage = server.usage.measure(&server.pods, &server.runtime);
+            text(StatusCode::OK, metrics::agent(&usage))
         }
         ["metrics", "resource"] if get => {
-            let measured = server.usage.measure(&server.pods, &server.runtime);
-            text(StatusCode::OK, metrics::resource(&measured))
+            let usage = server.usage.measure(&server.pods, &server.runtime);
+            text(StatusCode::OK, metrics::resource(&usage))
         }
         ["metrics", "cadvisor"] if get => {
-            let measured = server.usage.measure(&server.pods, &server.runtime);
+            let usage = server.usage.measure(&server.pods, &server.runtime);
             let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
-            text(StatusCode::OK, metrics::cadvisor(&measured, cores))
+            text(StatusCode::OK, metrics::cadvisor(&usage, cores))
         }
         _ => text(StatusCode::NOT_FOUND, "404 page not found"),
     }

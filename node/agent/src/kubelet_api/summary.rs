@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use trireme_container::Stats;
 use trireme_model::meta::micro_timestamp;
 
-pub(crate) fn summary(context: &NodeContext, measured: &UsageSnapshot) -> Value {
+pub(crate) fn summary(context: &NodeContext, usage: &UsageSnapshot) -> Value {
     // Clients compute rates from these timestamps, so whole seconds would be too coarse.
-    let now = micro_timestamp(measured.at);
+    let now = micro_timestamp(usage.at);
     let started = |at: Option<Timestamp>| at.map(micro_timestamp);
     let cpu = |used: u64, rate: u64| json!({"time": now, "usageNanoCores": rate, "usageCoreNanoSeconds": used});
     let memory = |stats: &Stats| {
@@ -20,7 +20,7 @@ pub(crate) fn summary(context: &NodeContext, measured: &UsageSnapshot) -> Value 
             "rssBytes": stats.memory_rss_bytes,
         })
     };
-    let pods = measured.pods.iter().map(|pod| {
+    let pods = usage.pods.iter().map(|pod| {
         let containers = pod.containers.iter().map(|container| {
             json!({
                 "name": container.name,
@@ -60,9 +60,9 @@ pub(crate) fn summary(context: &NodeContext, measured: &UsageSnapshot) -> Value 
             "usedBytes": disk_total.saturating_sub(disk_free),
         },
     });
-    if let Some(load) = &measured.node {
+    if let Some(load) = &usage.node {
         node["startTime"] = micro_timestamp(load.booted).into();
-        node["cpu"] = cpu(load.cpu_ns, measured.node_rate);
+        node["cpu"] = cpu(load.cpu_ns, usage.node_rate);
         node["memory"] = json!({
             "time": now,
             "availableBytes": load.memory_total_bytes.saturating_sub(load.memory_working_set_bytes),

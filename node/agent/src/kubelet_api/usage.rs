@@ -1,7 +1,7 @@
 //! Collects the resource usage of the node, its pods and their containers on demand.
 
 use crate::context::pod_index::PodIndex;
-use crate::host::machine::{self, Load};
+use crate::host::machine::{self, HostUsage};
 use crate::pod::running_containers::running;
 use jiff::{SignedDuration, Timestamp};
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ pub(crate) struct Usage {
 /// A snapshot of all resource usage.
 pub(crate) struct UsageSnapshot {
     pub at: Timestamp,
-    pub node: Option<Load>,
+    pub node: Option<HostUsage>,
     /// The node's CPU usage in nanocores.
     pub node_rate: u64,
     pub pods: Vec<PodUsage>,
@@ -108,7 +108,7 @@ impl Usage {
         let node_rate = node
             .as_ref()
             .map_or(0, |load| self.rate("/", load.cpu_ns, load.booted, now));
-        let mut measured = UsageSnapshot {
+        let mut usage = UsageSnapshot {
             at: now,
             node_rate,
             pods: Vec::new(),
@@ -135,24 +135,24 @@ impl Usage {
                 .as_ref()
                 .and_then(|spec| spec.host_network)
                 == Some(true);
-            for one in running(runtime, &snapshot) {
-                let Some(stats) = one.stats else {
-                    measured.incomplete = true;
+            for container in running(runtime, &snapshot) {
+                let Some(stats) = container.stats else {
+                    usage.incomplete = true;
                     continue;
                 };
                 if pod.interfaces.is_empty() && !shares_network {
-                    let table = std::fs::read_to_string(format!("/proc/{}/net/dev", one.pid));
+                    let table = std::fs::read_to_string(format!("/proc/{}/net/dev", container.pid));
                     pod.interfaces = interfaces(&table.unwrap_or_default());
                 }
-                pod.cgroup = one.pod_cgroup;
+                pod.cgroup = container.pod_cgroup;
                 pod.containers.push(ContainerUsage {
-                    name: one.name,
-                    image: one.image,
-                    started: one.started,
-                    rate_nano: self.rate(&one.id, stats.cpu_usage_ns, one.started, now),
-                    cgroup: one.cgroup,
+                    name: container.name,
+                    image: container.image,
+                    started: container.started,
+                    rate_nano: self.rate(&container.id, stats.cpu_usage_ns, container.started, now),
+                    cgroup: container.cgroup,
                     stats,
-                    id: one.id,
+                    id: container.id,
                 });
             }
             if pod.containers.is_empty() {
@@ -163,19 +163,19 @@ impl Usage {
                     let started = pod.started.unwrap_or(now);
                     pod.rate_nano = self.rate(&pod.uid, stats.cpu_usage_ns, started, now);
                     pod.stats = stats;
-                    measured.pods.push(pod);
+                    usage.pods.push(pod);
                 }
-                Err(_) => measured.incomplete = true,
+                Err(_) => usage.incomplete = true,
             }
         }
         // Drop the samples of pods and containers that are not running.
         let is_running = |id: &String| {
-            let mut pods = measured.pods.iter();
+            let mut pods = usage.pods.iter();
             id == "/"
                 || pods.any(|pod| *id == pod.uid || pod.containers.iter().any(|it| it.id == *id))
         };
         self.samples().retain(|id, _| is_running(id));
-        measured
+        usage
     }
 }
 

@@ -49,8 +49,8 @@ impl NodeNetwork {
         let Some(range) = range else {
             let range = ipv6.ok_or("the node has no pod CIDR")?.pods;
             let mut pool = lock(&self.ipv6_pool);
-            let taken = self.pool_of(&mut pool, range)?.allocate(uid);
-            return Ok(taken.map_err(|error| error.to_string())?.into());
+            let allocated = self.pool_of(&mut pool, range)?.allocate(uid);
+            return Ok(allocated.map_err(|error| error.to_string())?.into());
         };
         let mut pool = lock(&self.pool);
         let pool = self.pool_of(&mut pool, range)?;
@@ -75,10 +75,10 @@ impl NodeNetwork {
             return Ok(cached.insert(pool));
         }
         let existing = self.pod_network.list().map_err(|error| error.to_string())?;
-        let taken = existing
+        let allocated = existing
             .into_iter()
             .filter_map(|a| Some((A::select(&a.address?)?, a.pod_uid)));
-        let pool = AddressPool::new(range, taken).map_err(|error| error.to_string())?;
+        let pool = AddressPool::new(range, allocated).map_err(|error| error.to_string())?;
         Ok(cached.insert(pool))
     }
 
@@ -108,12 +108,12 @@ pub(crate) async fn watch_pod_cidrs(
 ) {
     let mut node = network.context.node.clone();
     loop {
-        let now = node.borrow_and_update().clone();
-        if let Some(now) = &now {
+        let current = node.borrow_and_update().clone();
+        if let Some(current) = &current {
             // Apply IPv6 first, so that pods waiting for the IPv4 CIDR get both addresses.
-            ipv6::update_from_node(&network, now).await;
+            ipv6::update_from_node(&network, current).await;
         }
-        let text = now.and_then(|node| ipv4_pod_cidr(&node));
+        let text = current.and_then(|node| ipv4_pod_cidr(&node));
         if let Some(text) = text.filter(|_| network.context.config.ipv4_cidrs().is_some()) {
             match text.parse::<Cidr>() {
                 Ok(cidr) => {

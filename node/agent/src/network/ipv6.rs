@@ -36,10 +36,10 @@ impl Ipv6Cidrs {
 
 /// Returns the comma-separated IPv6 CIDRs from the Node object, or `None` in an IPv4-only cluster.
 fn cidrs_from_node(node: &Node) -> Option<String> {
-    let own = node.spec.as_ref()?.pod_cidrs.as_ref()?;
-    let own = own.iter().find(|range| range.contains(':'))?;
+    let pod_cidr = node.spec.as_ref()?.pod_cidrs.as_ref()?;
+    let pod_cidr = pod_cidr.iter().find(|range| range.contains(':'))?;
     let all = node.metadata.annotations.as_ref()?.get(IPV6_ANNOTATION)?;
-    Some(format!("{own},{all}"))
+    Some(format!("{pod_cidr},{all}"))
 }
 
 /// Restores the CIDRs that the previous agent checkpointed.

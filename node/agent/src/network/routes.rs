@@ -10,7 +10,7 @@ use trireme_client::{Change, Informer, InformerOptions};
 use trireme_model::{kinds, meta};
 use trireme_network::{Addresses, NodeRoutes, PeerRoute};
 
-/// Debounce delay. Nodes change rarely, and this batches a whole list into one sync.
+/// Debounce delay. Nodes change rarely, and the delay batches the initial list of nodes into one sync.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 /// Interval for resyncing unchanged routes, since another process may remove one.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);

@@ -26,7 +26,7 @@ const SCAN_BACKOFF_FACTOR: u32 = 20;
 /// Maximum wait for an evicted pod to stop before another pod is evicted.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the eviction loop needs to measure pods and to reclaim resources.
+/// Handles that the eviction loop uses to measure pods and to reclaim resources.
 pub(crate) struct EvictionManager {
     pub context: Arc<NodeContext>,
     pub pods: Arc<PodIndex>,
@@ -36,7 +36,7 @@ pub(crate) struct EvictionManager {
 
 /// Returns the node's available and total amounts for each eviction signal.
 pub(crate) fn observe_signals(data: &Path) -> Vec<Observation> {
-    let of = |signal, pair: Option<(u64, u64)>| {
+    let observation = |signal, pair: Option<(u64, u64)>| {
         pair.map(|(available, total)| Observation {
             signal,
             available,
@@ -45,14 +45,14 @@ pub(crate) fn observe_signals(data: &Path) -> Vec<Observation> {
     };
     let processes = machine::processes().map(|(used, limit)| (limit.saturating_sub(used), limit));
     let found = [
-        of(Signal::Memory, machine::memory_bytes()),
-        of(Signal::Disk, machine::disk_bytes(data)),
+        observation(Signal::Memory, machine::memory_bytes()),
+        observation(Signal::Disk, machine::disk_bytes(data)),
         // Some file systems report no inode count.
-        of(
+        observation(
             Signal::Inodes,
             machine::inodes(data).filter(|(_, total)| *total > 0),
         ),
-        of(Signal::Processes, processes),
+        observation(Signal::Processes, processes),
     ];
     found.into_iter().flatten().collect()
 }
@@ -64,11 +64,12 @@ pub(crate) async fn run(manager: Arc<EvictionManager>, shutdown: CancellationTok
             () = tokio::time::sleep(manager.context.config.eviction_period) => {}
             () = shutdown.cancelled() => return,
         }
-        // Scanning files is expensive, so a scan of one second delays the next by twenty.
+        // Scanning files is expensive, so the delay is proportional to the last scan: a scan of 1 s delays the next by
+        // 20 s.
         if last_scan.0.elapsed() >= last_scan.1 * SCAN_BACKOFF_FACTOR {
-            let began = Instant::now();
+            let started = Instant::now();
             evict_over_storage_limit(&manager).await;
-            last_scan = (Instant::now(), began.elapsed());
+            last_scan = (Instant::now(), started.elapsed());
         }
         relieve_pressure(&manager).await;
     }
@@ -110,7 +111,7 @@ async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool
         image_gc::remove_unused_images(&manager.image_gc).await;
         let again = thresholds.shortages(&observe_signals(data));
         match again.into_iter().find(|it| it.signal == shortage.signal) {
-            Some(still) => shortage = still,
+            Some(remaining) => shortage = remaining,
             None => return false,
         }
     }
@@ -141,9 +142,9 @@ async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool
         .await;
     let mut snapshot = handle.snapshot.clone();
     // The wait also ends when the pod's worker exits.
-    let gone = snapshot
+    let stopped = snapshot
         .wait_for(|snapshot| snapshot.runtime.outcome.is_some() && !snapshot.runtime.any_alive());
-    let _ = tokio::time::timeout(TERMINATION_TIMEOUT, gone).await;
+    let _ = tokio::time::timeout(TERMINATION_TIMEOUT, stopped).await;
     true
 }
 
@@ -173,18 +174,18 @@ fn measure_now(manager: &EvictionManager, snapshot: &PodSnapshot, files: bool) -
     let uid = snapshot.pod.metadata.uid.clone().unwrap_or_default();
     let directory = PodDirectory::new(&manager.context.config.data, &uid);
     let mut tree = DiskUsage::default();
-    for one in running(&manager.runtime, snapshot) {
-        if let Some(stats) = &one.stats {
+    for container in running(&manager.runtime, snapshot) {
+        if let Some(stats) = &container.stats {
             let memory = stats.memory_working_set_bytes;
-            usage.memory_bytes.insert(one.name.clone(), memory);
+            usage.memory_bytes.insert(container.name.clone(), memory);
             usage.processes = usage.processes.saturating_add(stats.processes);
         }
         if files {
-            let mut bytes = tree.bytes(&manager.runtime.upper_dir(&one.id));
-            if let Some(logs) = directory.log(&one.name, one.attempt).parent() {
+            let mut bytes = tree.bytes(&manager.runtime.upper_dir(&container.id));
+            if let Some(logs) = directory.log(&container.name, container.attempt).parent() {
                 bytes = bytes.saturating_add(tree.bytes(logs));
             }
-            usage.disk_bytes.insert(one.name, bytes);
+            usage.disk_bytes.insert(container.name, bytes);
         }
     }
     if files {
@@ -244,11 +245,11 @@ mod tests {
         let bytes = || DiskUsage::default().bytes(directory.path());
         let empty = bytes();
         std::fs::write(nested.join("file"), vec![1; 1 << 20]).expect("write a file");
-        let one = bytes();
-        assert!(one >= empty + (1 << 20), "{empty} {one}");
+        let container = bytes();
+        assert!(container >= empty + (1 << 20), "{empty} {container}");
         std::fs::hard_link(nested.join("file"), nested.join("again")).expect("create a hard link");
         std::os::unix::fs::symlink("/", nested.join("out")).expect("create a symlink");
-        assert!(bytes() < one + (1 << 19));
+        assert!(bytes() < container + (1 << 19));
         assert_eq!(DiskUsage::default().bytes(&nested.join("none")), 0);
     }
 }

@@ -19,7 +19,7 @@ const GC_INTERVAL: Duration = Duration::from_secs(300);
 /// Disk usage, in percent, at which unused images are removed.
 const HIGH_THRESHOLD_PERCENT: u64 = 85;
 
-/// The image store, and the pods and containers whose images must be kept.
+/// Handles that image garbage collection uses: the image store, and the pods and containers whose images must be kept.
 pub(crate) struct ImageGc {
     pub context: Arc<NodeContext>,
     pub pods: Arc<PodIndex>,

@@ -30,8 +30,8 @@ const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Lease renewal interval. A node is considered lost after 10 s without a heartbeat, which tolerates four failed
 /// renewals.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// A renewal that takes longer is also sent to another server. Together with `LEASE_RENEW_INTERVAL` it uses half of the
-/// lease duration.
+/// A Lease renewal that takes longer than this is also sent to another server. This delay plus `LEASE_RENEW_INTERVAL`
+/// is half of the lease duration.
 const LEASE_HEDGE_DELAY: Duration = Duration::from_secs(3);
 /// The Lease's `leaseDurationSeconds`.
 pub(crate) const LEASE_DURATION_S: u64 = 10;
@@ -43,7 +43,8 @@ const STATUS_REPORT_S: i64 = 300;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of images in the status: the kubelet's `nodeStatusMaxImages`.
 const MAX_STATUS_IMAGES: usize = 50;
-/// The Kubernetes version that this node implements. Trireme's version follows it in `kubeletVersion`.
+/// Prefix of `kubeletVersion`, with the Kubernetes version that this node implements. Trireme's version is appended to
+/// it.
 const KUBELET_VERSION_PREFIX: &str = "v1.36.0-trireme";
 const RUNTIME_VERSION: &str = "youki://0.7.0";
 
@@ -64,16 +65,16 @@ struct Pressures {
 
 /// Returns the pressure conditions, which follow the eviction thresholds.
 fn pressures(reporter: &StatusReporter) -> Pressures {
-    let short = reporter
+    let shortages = reporter
         .context
         .config
         .eviction
         .shortages(&eviction::observe_signals(&reporter.context.config.data));
-    let is_short = |of: &[Signal]| short.iter().any(|it| of.contains(&it.signal));
+    let has_shortage = |signals: &[Signal]| shortages.iter().any(|it| signals.contains(&it.signal));
     Pressures {
-        memory: is_short(&[Signal::Memory]),
-        disk: is_short(&[Signal::Disk, Signal::Inodes]),
-        pid: is_short(&[Signal::Processes]),
+        memory: has_shortage(&[Signal::Memory]),
+        disk: has_shortage(&[Signal::Disk, Signal::Inodes]),
+        pid: has_shortage(&[Signal::Processes]),
     }
 }
 
@@ -261,8 +262,8 @@ fn labels(reporter: &StatusReporter, machine: &Machine) -> Value {
     labels
 }
 
-/// Returns the annotation that names this node's volume directory. The provisioner copies the path into each volume, so
-/// that it stays valid if the agent's data directory changes.
+/// Returns the Node annotation with this node's volume directory. The provisioner copies the path into each
+/// PersistentVolume, so that the volume stays valid if the agent's data directory changes.
 fn annotations(reporter: &StatusReporter) -> Value {
     let directory = reporter.context.config.data.join("volumes");
     let directory = std::path::absolute(&directory).unwrap_or(directory);
@@ -431,7 +432,7 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
                 }
                 Err(error) if error.is_not_found() => {
                     tokio::select! {
-                        made = register(&reporter, &machine) => node = made,
+                        registered = register(&reporter, &machine) => node = registered,
                         () = shutdown.cancelled() => return,
                     }
                     continue;
@@ -550,9 +551,9 @@ fn extended_resources(node: &Node) -> BTreeMap<String, Value> {
         .map(|(name, _)| name)
         .filter(|name| name.contains('/'))
         .filter_map(|name| {
-            let [given, free] = [capacity, allocatable].map(|list| list.as_ref()?.get(name));
-            let amount = given.map_or(Value::Null, |given| given.0.as_str().into());
-            (given != free).then(|| (name.clone(), amount))
+            let [configured, free] = [capacity, allocatable].map(|list| list.as_ref()?.get(name));
+            let amount = configured.map_or(Value::Null, |configured| configured.0.as_str().into());
+            (configured != free).then(|| (name.clone(), amount))
         })
         .collect()
 }
@@ -577,8 +578,8 @@ pub(crate) async fn watch_node(
         match change {
             Some(Change::Upsert(object)) => match Node::read(object) {
                 Ok(node) => {
-                    let given = extended_resources(&node);
-                    let has_new_resource = given
+                    let configured = extended_resources(&node);
+                    let has_new_resource = configured
                         .keys()
                         .any(|name| !device_manager.devices.has_resource(name));
                     let due = is_marked_unknown(&node) || has_new_resource;
@@ -605,7 +606,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_renewal_is_hedged_on_another_server_and_not_cancelled() {
+    async fn slow_renewal_is_hedged_and_not_cancelled() {
         // Seconds that the first and the second server take; whether the node fails over; seconds until the renewal.
         for (delays, moves, expected) in
             [([1, 1], false, 1), ([60, 1], true, 4), ([5, 60], true, 5)]
@@ -630,22 +631,22 @@ mod tests {
             Node::read(json!({"metadata": {"name": "n"}, "status": status}))
                 .expect("parse the node")
         };
-        let given = json!({"cpu": "2", "example.com/dongle": "4"});
-        let missing = extended_resources(&node(given.clone(), json!({"cpu": "1"})));
+        let configured = json!({"cpu": "2", "example.com/dongle": "4"});
+        let missing = extended_resources(&node(configured.clone(), json!({"cpu": "1"})));
         assert_eq!(
             missing,
             BTreeMap::from([("example.com/dongle".to_owned(), json!("4"))])
         );
-        assert!(extended_resources(&node(given.clone(), given.clone())).is_empty());
-        let gone = extended_resources(&node(json!({"cpu": "2"}), given));
+        assert!(extended_resources(&node(configured.clone(), configured.clone())).is_empty());
+        let removed = extended_resources(&node(json!({"cpu": "2"}), configured));
         assert_eq!(
-            gone,
+            removed,
             BTreeMap::from([("example.com/dongle".to_owned(), Value::Null)])
         );
     }
 
     #[test]
-    fn a_renewal_names_the_node_as_owner_once_that_is_known() {
+    fn lease_is_owned_by_node_once_uid_is_known() {
         let owners =
             |uid| lease("n", uid, Timestamp::UNIX_EPOCH)["metadata"]["ownerReferences"].take();
         assert_eq!(owners(None), Value::Null);

@@ -177,9 +177,10 @@ impl Worker {
                 let failed = matches!(report, Report::StartFailed { .. });
                 let _ = sender.send(PodMessage::report(report)).await;
                 if failed {
-                    // The failure is recorded, so report the container as lost to have its remains removed.
-                    let left = start::lost(&name, attempt, String::new());
-                    let _ = sender.send(PodMessage::report(left)).await;
+                    // After the start failure is recorded, also report the container as lost, so that the worker
+                    // removes it from the runtime.
+                    let lost_report = start::lost(&name, attempt, String::new());
+                    let _ = sender.send(PodMessage::report(lost_report)).await;
                 }
                 return;
             }

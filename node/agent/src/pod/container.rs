@@ -101,8 +101,8 @@ pub(crate) fn pod_limits(pod: &Pod) -> Limits {
         .chain(spec.init_containers.iter().flatten())
         .map(limits)
         .collect();
-    // Init containers run before the others, but the pod's limit must cover the largest container. The sum of all is
-    // never too small.
+    // Init containers do not run together with the app containers, so including them overestimates the limit. The sum
+    // is used anyway because it is never too small.
     let sum = |of: &dyn Fn(&Limits) -> Option<u64>| -> Option<u64> {
         all.iter()
             .map(of)
@@ -110,11 +110,11 @@ pub(crate) fn pod_limits(pod: &Pod) -> Limits {
     };
     // Pod-level limits are shared by all containers.
     let own = spec.resources.as_ref().and_then(|it| it.limits.as_ref());
-    let own_cpu = amount(own, "cpu").and_then(|cpu| quota(cpu.milli()));
-    let own_memory = amount(own, "memory").and_then(|memory| u64::try_from(memory.value()).ok());
-    let quota = own_cpu.or_else(|| sum(&|l| l.cpu_quota_us));
+    let pod_cpu = amount(own, "cpu").and_then(|cpu| quota(cpu.milli()));
+    let pod_memory = amount(own, "memory").and_then(|memory| u64::try_from(memory.value()).ok());
+    let quota = pod_cpu.or_else(|| sum(&|l| l.cpu_quota_us));
     Limits {
-        memory_bytes: own_memory.or_else(|| sum(&|l| l.memory_bytes)),
+        memory_bytes: pod_memory.or_else(|| sum(&|l| l.memory_bytes)),
         cpu_shares: Some(shares(requests.cpu_milli)),
         cpu_quota_us: quota,
         cpu_period_us: quota.and_then(|_| u64::try_from(CPU_PERIOD_US).ok()),
@@ -230,7 +230,8 @@ fn volume_mounts(
             (MountSource::Layers { layers, sub_path }, true)
         } else if volumes::claim::is_claim(volume) {
             let found = volumes::claim::resolved(directory, &volume.name).ok_or_else(missing)?;
-            // A block volume can be mounted by mistake only in an ephemeral container, which is added later.
+            // Only an ephemeral container can reach this point with a block volume in `volumeMounts`, because it is
+            // added after the pod's volumes were checked.
             if found.block {
                 let message = volumes::block::mode_mismatch(&mount.name, true);
                 return Err(StartFailure::Config(message));
@@ -277,7 +278,7 @@ fn default_mounts(
         .termination_message_path
         .as_deref()
         .unwrap_or(TERMINATION_PATH);
-    let wanted = [
+    let defaults = [
         (Path::new("/etc/hosts"), etc.join("hosts")),
         (Path::new("/etc/hostname"), etc.join("hostname")),
         (Path::new("/etc/resolv.conf"), etc.join("resolv.conf")),
@@ -287,7 +288,7 @@ fn default_mounts(
             directory.termination_log(&container.name, attempt),
         ),
     ];
-    wanted
+    defaults
         .into_iter()
         .filter(|(destination, _)| {
             destination.is_absolute()

@@ -132,7 +132,8 @@ pub(crate) async fn run(
                 }
                 Some(Change::Delete(object)) => dispatcher.handle_deleted(meta::uid(&object)).await,
                 Some(Change::Progress { .. }) => {
-                    // The initial list is complete. Pods that it lacks were deleted from the API server.
+                    // The initial list is complete. Local pods that are missing from it were deleted from the API
+                    // server.
                     if let Some(list) = listed.take() {
                         dispatcher.remove_orphans(&list).await;
                         // Start admitting resizes only now, because pods that were not listed yet may need the
@@ -149,7 +150,7 @@ pub(crate) async fn run(
                     dispatcher.send(&uid, PodMessage::ReferenceChanged).await;
                 }
             }
-            Some(ended) = dispatcher.workers.join_next() => match ended {
+            Some(joined) = dispatcher.workers.join_next() => match joined {
                 Ok(uid) => {
                     dispatcher.index.remove(&uid);
                     manager.allocation_changed.notify_one();
@@ -169,11 +170,11 @@ impl Dispatcher {
     async fn adopt(&mut self, records: Vec<Record>) {
         let manager = self.manager.clone();
         let inventory = Arc::new(Inventory::read(&manager.runtime));
-        let mut known = BTreeSet::new();
+        let mut adopted = BTreeSet::new();
         for (uid, checkpoint) in records {
             match checkpoint {
                 Some((pod, runtime)) => {
-                    known.insert(uid.clone());
+                    adopted.insert(uid.clone());
                     self.start(pod, runtime, Some(inventory.clone()));
                 }
                 None => {
@@ -194,7 +195,7 @@ impl Dispatcher {
         }
         // A container without a checkpoint was being removed when the previous agent stopped.
         for (uid, containers) in &inventory.containers {
-            if known.contains(uid) {
+            if adopted.contains(uid) {
                 continue;
             }
             for container in containers {
@@ -206,23 +207,23 @@ impl Dispatcher {
         for uid in inventory
             .sandboxes
             .keys()
-            .filter(|uid| !known.contains(*uid))
+            .filter(|uid| !adopted.contains(*uid))
         {
             if let Err(error) = manager.runtime.remove_sandbox(uid).await {
                 tracing::warn!(uid, %error, "failed to remove an orphaned pod sandbox");
             }
         }
         let network = manager.network.pod_network.clone();
-        let swept = tokio::task::spawn_blocking(move || {
+        let cleanup = tokio::task::spawn_blocking(move || {
             for attachment in network.list()? {
-                if !known.contains(&attachment.pod_uid) {
+                if !adopted.contains(&attachment.pod_uid) {
                     network.teardown(&attachment.pod_uid)?;
                 }
             }
             Ok::<(), trireme_network::NetworkError>(())
         })
         .await;
-        if let Ok(Err(error)) = swept {
+        if let Ok(Err(error)) = cleanup {
             tracing::warn!(%error, "failed to remove orphaned pod networks");
         }
     }
@@ -237,7 +238,7 @@ impl Dispatcher {
         }
         let deleting = pod.metadata.deletion_timestamp.is_some();
         if is_terminal(pod.status.as_ref()) && !deleting {
-            return; // The pod terminated earlier and has no state on this node.
+            return; // The pod terminated earlier and has no state on this node, so it needs no worker.
         }
         let now = trireme_client::now();
         let mut runtime =

@@ -77,7 +77,7 @@ fn expand_with(
 /// The sources of environment variables other than the pod itself.
 pub(crate) struct Sources<'a> {
     pub references: &'a ObjectCache,
-    pub facts: &'a DownwardValues,
+    pub downward_values: &'a DownwardValues,
     pub directory: &'a PodDirectory,
     /// The service environment variables for the pod's namespace.
     pub services: BTreeMap<String, String>,
@@ -98,12 +98,12 @@ pub(crate) async fn variables(
     };
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
-        let wanted = match (&source.config_map_ref, &source.secret_ref) {
-            (Some(one), _) => (ReferenceKind::ConfigMap, &one.name, one.optional),
-            (None, Some(one)) => (ReferenceKind::Secret, &one.name, one.optional),
+        let reference = match (&source.config_map_ref, &source.secret_ref) {
+            (Some(selector), _) => (ReferenceKind::ConfigMap, &selector.name, selector.optional),
+            (None, Some(selector)) => (ReferenceKind::Secret, &selector.name, selector.optional),
             (None, None) => continue,
         };
-        let (kind, name, optional) = wanted;
+        let (kind, name, optional) = reference;
         let content = fetch(pod, kind, name, optional, sources).await?;
         for (key, value) in content.into_iter().flatten() {
             let value = String::from_utf8_lossy(&value).into_owned();
@@ -184,7 +184,7 @@ async fn from_source(
     sources: &Sources<'_>,
 ) -> Result<Option<String>, String> {
     if let Some(selector) = &source.field_ref {
-        return downward_api::field(pod, sources.facts, selector).map(Some);
+        return downward_api::field(pod, sources.downward_values, selector).map(Some);
     }
     if let Some(selector) = &source.file_key_ref {
         return from_file(pod, selector, sources.directory).map_err(|cause| {
@@ -197,8 +197,13 @@ async fn from_source(
             .into_iter()
             .map(|found| found.container)
             .collect();
-        return downward_api::resource(&all, Some(&container.name), sources.facts, selector)
-            .map(Some);
+        return downward_api::resource(
+            &all,
+            Some(&container.name),
+            sources.downward_values,
+            selector,
+        )
+        .map(Some);
     }
     let (kind, title, name, key, optional) =
         match (&source.config_map_key_ref, &source.secret_key_ref) {

@@ -95,9 +95,9 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
                             .report(Report::DevicesAllocated(health.clone()))
                             .await;
                         // Pick up health changes that the plugin reported in the meantime.
-                        let now = devices.health(&context.uid);
-                        if now != health {
-                            context.report(Report::DeviceHealth(now)).await;
+                        let current_health = devices.health(&context.uid);
+                        if current_health != health {
+                            context.report(Report::DeviceHealth(current_health)).await;
                         }
                     }
                     Err(cause) => context.report(Report::DeviceAllocationFailed(cause)).await,
@@ -217,12 +217,12 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
                     intercepted: context.is_intercepted(),
                 };
                 let timeout = timeout_s.map(Duration::from_secs);
-                let done = probe::hook(&target, &handler, timeout).await;
+                let result = probe::hook(&target, &handler, timeout).await;
                 let hook_name = match kind {
                     HookKind::PostStart => "postStart",
                     HookKind::PreStop => "preStop",
                 };
-                if let Err(error) = &done {
+                if let Err(error) = &result {
                     tracing::debug!(id, hook = hook_name, error, "lifecycle hook failed");
                 }
                 context
@@ -230,7 +230,7 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
                         container,
                         attempt,
                         kind,
-                        error: done.err(),
+                        error: result.err(),
                     })
                     .await;
             });
@@ -282,8 +282,8 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
         }
         Action::Resize { containers, last } => {
             worker.tasks.spawn(async move {
-                let done = resize::apply_resize(context.clone(), containers, last).await;
-                context.report(Report::Resized(Box::new(done))).await;
+                let result = resize::apply_resize(context.clone(), containers, last).await;
+                context.report(Report::Resized(Box::new(result))).await;
             });
         }
         // These actions only update the runtime state, or are handled by the worker itself.
@@ -305,7 +305,7 @@ async fn prepare_volumes(context: &Context) -> Report {
         pod: &context.pod,
         references: &context.manager.references,
         tokens: &context.manager.tokens,
-        facts: &context.downward_values,
+        downward_values: &context.downward_values,
     };
     if let Err(problems) =
         volumes::prepare(&context.manager.volumes, &context.directory, &sources).await
@@ -429,7 +429,7 @@ pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<()
     Ok(())
 }
 
-/// Deletes the Pod object. Returns `None` if finalizers keep it for now.
+/// Deletes the Pod object. Returns `None` if the object still exists because it has finalizers.
 pub(crate) async fn delete_object(manager: &PodManager, pod: &Pod) -> Option<Report> {
     let options = DeleteOptions {
         grace_period_seconds: Some(0),

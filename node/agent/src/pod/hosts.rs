@@ -9,7 +9,7 @@ use std::path::Path;
 use trireme_network::Addresses;
 use trireme_network::dns::{DnsConfig, DnsPolicy, ResolvConf};
 
-/// Linux allows 64 bytes for a hostname, but a DNS label is limited to 63.
+/// Maximum hostname length. Linux allows 64 bytes, but a DNS label is limited to 63.
 const HOSTNAME_MAX_BYTES: usize = 63;
 
 /// Returns the pod's hostname and its FQDN, which is empty without a subdomain.
@@ -153,7 +153,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn names_follow_the_spec() {
+    fn derives_hostname_from_pod_spec() {
         let of = |spec: serde_json::Value| {
             let pod: Pod = serde_json::from_value(json!({
                 "metadata": {"name": "web-0", "namespace": "n"}, "spec": spec
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_files_name_the_pod() {
+    fn hosts_file_contains_pod_entries() {
         let mut own: Addresses = Ipv4Addr::new(10, 42, 0, 5).into();
         let text = hosts(&own, "h", "h.s.n.svc.cluster.local", &[], None);
         assert!(text.ends_with("10.42.0.5\th.s.n.svc.cluster.local\th\n"));

@@ -58,7 +58,7 @@ pub(crate) fn spawn_watcher(
 
 /// File metadata that changes with every write.
 #[derive(PartialEq)]
-struct Stamp {
+struct FileStamp {
     inode: u64,
     bytes: u64,
     modified: Option<SystemTime>,
@@ -67,7 +67,7 @@ struct Stamp {
 #[derive(Default)]
 struct File {
     /// The file's metadata at the last poll.
-    stamp: Option<Stamp>,
+    stamp: Option<FileStamp>,
     /// UID, namespace and name of the pod that the file defines.
     pod: Option<[String; 3]>,
     /// True if the current content was read and is a valid pod.
@@ -218,7 +218,7 @@ fn identity(pod: &Pod) -> [String; 3] {
 
 /// Lists the candidate manifest files. Names that start with a dot are skipped, since editors and directory symlinks
 /// use them.
-fn stamps(directory: &Path) -> io::Result<BTreeMap<PathBuf, Stamp>> {
+fn stamps(directory: &Path) -> io::Result<BTreeMap<PathBuf, FileStamp>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         other => other?,
@@ -231,7 +231,7 @@ fn stamps(directory: &Path) -> io::Result<BTreeMap<PathBuf, Stamp>> {
             continue;
         };
         if metadata.is_file() && !entry.file_name().as_encoded_bytes().starts_with(b".") {
-            let stamp = Stamp {
+            let stamp = FileStamp {
                 inode: metadata.ino(),
                 bytes: metadata.len(),
                 modified: metadata.modified().ok(),

@@ -17,7 +17,7 @@ use crate::pod::status::{INITIAL_BACKOFF, MAX_BACKOFF, revision, status_patch};
 
 /// Maintains one static pod's mirror pod until this value is dropped.
 pub(crate) struct Mirror {
-    wanted: watch::Sender<Option<PodStatus>>,
+    desired: watch::Sender<Option<PodStatus>>,
     events: watch::Sender<Option<MirrorEvent>>,
     task: tokio::task::JoinHandle<()>,
 }
@@ -30,7 +30,7 @@ impl Drop for Mirror {
 
 impl Mirror {
     pub fn start(context: Arc<NodeContext>, pod: &Pod) -> Mirror {
-        let (wanted, statuses) = watch::channel(None);
+        let (desired, statuses) = watch::channel(None);
         let (event, events) = watch::channel(None);
         let pod = pod.write().unwrap_or_else(|error| {
             // Not expected, because the pod was parsed from JSON.
@@ -43,17 +43,17 @@ impl Mirror {
             cached: None,
         };
         Mirror {
-            wanted,
+            desired,
             events: event,
             task: tokio::spawn(syncer.run(statuses, events)),
         }
     }
 
     pub fn report(&self, status: &PodStatus) {
-        self.wanted.send_if_modified(|wanted| {
-            let is_new = wanted.as_ref() != Some(status);
+        self.desired.send_if_modified(|desired| {
+            let is_new = desired.as_ref() != Some(status);
             if is_new {
-                *wanted = Some(status.clone());
+                *desired = Some(status.clone());
             }
             is_new
         });
@@ -197,7 +197,7 @@ impl MirrorSyncer {
     }
 }
 
-/// Deletes a mirror pod. Succeeds if it is already gone.
+/// Deletes a mirror pod. Succeeds if it does not exist.
 async fn remove(client: &Client, object: &Value) -> Result<(), String> {
     let options = DeleteOptions {
         grace_period_seconds: Some(0),

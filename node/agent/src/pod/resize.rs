@@ -18,8 +18,8 @@ use crate::pod::execute::Context;
 
 /// Interval for retrying deferred resizes even if no capacity was released, as in the kubelet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(180);
-/// Timeout for a worker to record an allocation. Workers respond within milliseconds, so a timeout means that it has
-/// exited.
+/// Timeout for a pod worker to record an allocation. Workers respond within milliseconds, so a timeout means that the
+/// worker has exited.
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Admits the pending resizes that fit on the node, until `shutdown`.
@@ -97,21 +97,21 @@ pub(crate) async fn apply_resize(
     last: bool,
 ) -> Resized {
     let allocation = Allocation::of(&context.pod);
-    let mut done = Resized {
+    let mut result = Resized {
         allocation,
         containers: Vec::new(),
         widened: false,
         last: false,
         error: None,
     };
-    let unchanged = done.clone();
+    let unchanged = result.clone();
     let work = move || {
-        let tried = try_apply_resize(&context, &containers, last, &mut done);
-        done.error = tried.err();
-        done
+        let outcome = try_apply_resize(&context, &containers, last, &mut result);
+        result.error = outcome.err();
+        result
     };
-    let worked = tokio::task::spawn_blocking(work).await;
-    worked.unwrap_or_else(|error| Resized {
+    let joined = tokio::task::spawn_blocking(work).await;
+    joined.unwrap_or_else(|error| Resized {
         error: Some(error.to_string()),
         ..unchanged
     })
@@ -121,21 +121,23 @@ fn try_apply_resize(
     context: &Context,
     containers: &[(String, u32)],
     last: bool,
-    done: &mut Resized,
+    result: &mut Resized,
 ) -> Result<(), String> {
     let runtime = &context.manager.runtime;
     let text = |error: ContainerError| error.to_string();
     let before = runtime.sandbox_limits(&context.uid).map_err(text)?;
     let (Some(before), Some(sandboxed)) = (before, &context.sandbox) else {
         // There is no sandbox. The next one and its containers are created with the new limits.
-        done.containers = containers.to_vec();
-        (done.widened, done.last) = (true, last);
+        result.containers = containers.to_vec();
+        (result.widened, result.last) = (true, last);
         return Ok(());
     };
     let pod_target = pod_limits(&context.pod);
-    let wide = max_limits(&before, &pod_target);
-    runtime.resize_sandbox(&context.uid, &wide).map_err(text)?;
-    done.widened = true;
+    let widened = max_limits(&before, &pod_target);
+    runtime
+        .resize_sandbox(&context.uid, &widened)
+        .map_err(text)?;
+    result.widened = true;
 
     let spec = context.pod.spec.iter();
     let specs = spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers));
@@ -157,13 +159,13 @@ fn try_apply_resize(
     }
     if last {
         let cgroup = sandboxed.sandbox.cgroup_parent.clone();
-        check_memory_limit(memory_usage(cgroup), &wide, &pod_target, "pod")?;
+        check_memory_limit(memory_usage(cgroup), &widened, &pod_target, "pod")?;
     }
     for (name, attempt, id, limits) in updates {
         match runtime.resize(&id, &limits) {
             // A container that has just exited gets the new limits at its next start.
             Ok(()) | Err(ContainerError::NotRunning { .. } | ContainerError::NotFound { .. }) => {
-                done.containers.push((name.clone(), attempt));
+                result.containers.push((name.clone(), attempt));
             }
             Err(error) => return Err(text(error)),
         }
@@ -172,7 +174,7 @@ fn try_apply_resize(
         runtime
             .resize_sandbox(&context.uid, &pod_target)
             .map_err(text)?;
-        done.last = true;
+        result.last = true;
     }
     Ok(())
 }
@@ -219,27 +221,27 @@ mod tests {
 
     #[test]
     fn larger_limit_applies_during_resize() {
-        let of = |memory_bytes, cpu_quota_us| Limits {
+        let limits = |memory_bytes, cpu_quota_us| Limits {
             memory_bytes,
             cpu_quota_us,
             cpu_period_us: cpu_quota_us.map(|_| 100_000),
             ..Limits::default()
         };
-        let wide = max_limits(&of(Some(5), Some(9)), &of(Some(7), Some(3)));
-        assert_eq!(wide, of(Some(7), Some(9)));
+        let widened = max_limits(&limits(Some(5), Some(9)), &limits(Some(7), Some(3)));
+        assert_eq!(widened, limits(Some(7), Some(9)));
         assert_eq!(
-            max_limits(&of(None, None), &of(Some(7), Some(3))),
-            of(None, None)
+            max_limits(&limits(None, None), &limits(Some(7), Some(3))),
+            limits(None, None)
         );
     }
 
     #[test]
     fn rejects_memory_limit_below_usage() {
-        let of = |memory_bytes| Limits {
+        let limits = |memory_bytes| Limits {
             memory_bytes,
             ..Limits::default()
         };
-        let (none, ten, twenty) = (of(None), of(Some(10)), of(Some(20)));
+        let (none, ten, twenty) = (limits(None), limits(Some(10)), limits(Some(20)));
         assert_eq!(check_memory_limit(Some(9), &twenty, &ten, "pod"), Ok(()));
         assert_eq!(check_memory_limit(None, &twenty, &ten, "pod"), Ok(()));
         assert_eq!(check_memory_limit(Some(99), &none, &none, "pod"), Ok(()));

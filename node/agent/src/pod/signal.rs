@@ -49,11 +49,11 @@ pub(crate) async fn send(
         return;
     }
     // Use the image's stop signal unless the container spec sets one.
-    let own = spec
+    let spec_sets_signal = spec
         .and_then(|spec| spec.lifecycle.as_ref())
         .is_some_and(|lifecycle| lifecycle.stop_signal.is_some());
     let mut name = signal.to_owned();
-    if !own && let Some(image) = spec.and_then(|spec| spec.image.clone()) {
+    if !spec_sets_signal && let Some(image) = spec.and_then(|spec| spec.image.clone()) {
         let store = context.manager.images.store().clone();
         let found = tokio::task::spawn_blocking(move || store.get(&image)).await;
         if let Ok(Ok(Some(image))) = found

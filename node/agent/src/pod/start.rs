@@ -68,8 +68,8 @@ pub(crate) async fn ensure_image(
 
 /// Looks up an image that should already be in the store.
 async fn stored(context: &Context, name: &str) -> Result<Image, String> {
-    let (store, wanted) = (context.manager.images.store().clone(), name.to_owned());
-    tokio::task::spawn_blocking(move || store.get(&wanted))
+    let (store, reference) = (context.manager.images.store().clone(), name.to_owned());
+    tokio::task::spawn_blocking(move || store.get(&reference))
         .await
         .map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())?
@@ -174,7 +174,7 @@ async fn try_start(
         .unwrap_or(true);
     let sources = Sources {
         references: &manager.references,
-        facts: &context.downward_values,
+        downward_values: &context.downward_values,
         directory: &context.directory,
         services: services::environment(&view, &namespace, links),
     };

@@ -160,8 +160,8 @@ impl Dispatcher {
         };
         self.statics.mirrors.remove(&name);
         if let Some(pod) = self.find_static(&name) {
-            let gone = MirrorEvent::Deleted(uid.to_owned());
-            self.send(&pod, PodMessage::Mirror(gone)).await;
+            let deleted = MirrorEvent::Deleted(uid.to_owned());
+            self.send(&pod, PodMessage::Mirror(deleted)).await;
         }
         true
     }

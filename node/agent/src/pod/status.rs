@@ -14,12 +14,12 @@ use trireme_model::{ambient, kinds, resize};
 pub(crate) const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// How long a `Pending` status is held back. Most pods are running by then, which saves a write and keeps obsolete
+/// How long a `Pending` status is delayed. Most pods are running by then, which saves a write and keeps obsolete
 /// updates from delaying current ones. The delay is too short for users to notice.
 const PENDING_STATUS_DELAY: Duration = Duration::from_millis(200);
 
-/// How long an unready status is held back after a ready pod's image changes. The kubelet reports nothing between the
-/// old container and the new one, and clients rely on that.
+/// How long an unready status is delayed after a ready pod's image changes. The kubelet reports no status while it
+/// replaces the container, and clients rely on the pod staying ready.
 const IMAGE_CHANGE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Status fields that only the node sets. They are removed when the new status omits them.
@@ -40,7 +40,7 @@ type VersionedStatus = (u64, Arc<PodStatus>);
 
 /// Writes one pod's status.
 pub(crate) struct StatusWriter {
-    wanted: watch::Sender<VersionedStatus>,
+    desired: watch::Sender<VersionedStatus>,
     written: watch::Receiver<u64>,
     base: watch::Sender<Arc<Pod>>,
     task: tokio::task::JoinHandle<()>,
@@ -59,7 +59,7 @@ pub(crate) fn revision(version: &str) -> u64 {
 impl StatusWriter {
     /// Starts the writer, with the pod's status in the API server as the baseline.
     pub fn start(client: Client, pod: &Arc<Pod>) -> Self {
-        let (wanted, wanted_receiver) = watch::channel(VersionedStatus::default());
+        let (desired, desired_receiver) = watch::channel(VersionedStatus::default());
         let (written_sender, written) = watch::channel(0);
         let (base, base_receiver) = watch::channel(pod.clone());
         let writer = Task {
@@ -71,9 +71,9 @@ impl StatusWriter {
             image_change_deadline: None,
             base: base_receiver,
         };
-        let task = tokio::spawn(writer.run(wanted_receiver, written_sender));
+        let task = tokio::spawn(writer.run(desired_receiver, written_sender));
         StatusWriter {
-            wanted,
+            desired,
             written,
             base,
             task,
@@ -87,7 +87,7 @@ impl StatusWriter {
 
     /// Queues a status for writing.
     pub fn report(&self, status: &Arc<PodStatus>) {
-        self.wanted.send_if_modified(|(version, current)| {
+        self.desired.send_if_modified(|(version, current)| {
             if current == status {
                 return false;
             }
@@ -99,11 +99,11 @@ impl StatusWriter {
 
     /// Completes when the API server has the latest status or the pod does not exist.
     pub fn flushed(&self) -> impl Future<Output = ()> + Send + 'static {
-        let wanted = self.wanted.borrow().0;
+        let desired = self.desired.borrow().0;
         let mut written = self.written.clone();
         async move {
             // An error means that the pod worker has exited, so there is nothing to wait for.
-            let _ = written.wait_for(|version| *version >= wanted).await;
+            let _ = written.wait_for(|version| *version >= desired).await;
         }
     }
 }
@@ -113,12 +113,12 @@ fn revision_of(pod: &Pod) -> u64 {
 }
 
 /// Returns the latest status, after a short delay if its phase is `Pending`.
-async fn next_status(wanted: &mut watch::Receiver<VersionedStatus>) -> VersionedStatus {
+async fn next_status(desired: &mut watch::Receiver<VersionedStatus>) -> VersionedStatus {
     let is_past_pending =
         |(_, status): &VersionedStatus| status.phase.as_deref() != Some("Pending");
     // On a timeout or a closed channel, use the current status.
-    let _ = tokio::time::timeout(PENDING_STATUS_DELAY, wanted.wait_for(is_past_pending)).await;
-    wanted.borrow_and_update().clone()
+    let _ = tokio::time::timeout(PENDING_STATUS_DELAY, desired.wait_for(is_past_pending)).await;
+    desired.borrow_and_update().clone()
 }
 
 fn is_ready(status: &PodStatus) -> bool {
@@ -148,12 +148,12 @@ struct Task {
 impl Task {
     async fn run(
         mut self,
-        mut wanted: watch::Receiver<VersionedStatus>,
+        mut desired: watch::Receiver<VersionedStatus>,
         written: watch::Sender<u64>,
     ) {
         let mut backoff = INITIAL_BACKOFF;
         loop {
-            let (version, status) = next_status(&mut wanted).await;
+            let (version, status) = next_status(&mut desired).await;
             let base = self.base.borrow_and_update().clone();
             if revision_of(&base) >= revision_of(&self.baseline) {
                 self.set_baseline(base);
@@ -161,7 +161,7 @@ impl Task {
             if let Some(until) = self.image_change_deadline.take_if(|_| !is_ready(&status)) {
                 // Whether or not the wait times out, the latest status is written next.
                 let _ =
-                    tokio::time::timeout_at(until, wanted.wait_for(|(_, it)| is_ready(it))).await;
+                    tokio::time::timeout_at(until, desired.wait_for(|(_, it)| is_ready(it))).await;
                 continue;
             }
             if version > 0 {
@@ -175,7 +175,7 @@ impl Task {
                 }
             }
             tokio::select! {
-                changed = wanted.changed() => if changed.is_err() { return },
+                changed = desired.changed() => if changed.is_err() { return },
                 changed = self.base.changed() => if changed.is_err() { return },
             }
         }
@@ -313,21 +313,21 @@ mod tests {
                 ..PodStatus::default()
             })
         };
-        let (sender, mut wanted) = watch::channel((1, status("Pending")));
-        let begin = Instant::now();
+        let (sender, mut desired) = watch::channel((1, status("Pending")));
+        let started = Instant::now();
         let runs = async {
             sleep(PENDING_STATUS_DELAY / 4).await;
             sender.send_replace((2, status("Running")));
         };
-        let (next, ()) = tokio::join!(next_status(&mut wanted), runs);
+        let (next, ()) = tokio::join!(next_status(&mut desired), runs);
         assert_eq!(next.0, 2);
-        assert!(begin.elapsed() < PENDING_STATUS_DELAY);
+        assert!(started.elapsed() < PENDING_STATUS_DELAY);
 
         // A status that stays `Pending` is written after the delay.
-        let begin = Instant::now();
+        let started = Instant::now();
         sender.send_replace((3, status("Pending")));
-        assert_eq!(next_status(&mut wanted).await.0, 3);
-        assert!(begin.elapsed() >= PENDING_STATUS_DELAY);
+        assert_eq!(next_status(&mut desired).await.0, 3);
+        assert!(started.elapsed() >= PENDING_STATUS_DELAY);
     }
 
     #[test]

@@ -56,8 +56,8 @@ pub(crate) struct Worker {
     refreshing: bool,
     refresh_again: bool,
     refresh_at: Option<Timestamp>,
-    /// True once the pod's source has confirmed it. An adopted pod may have been replaced while the agent was down, so
-    /// until then its containers keep running but nothing is started.
+    /// True once the API server or the manifest directory has confirmed that the pod still exists. An adopted pod may
+    /// have been replaced while the agent was down, so until then its containers keep running but nothing is started.
     confirmed: bool,
     shutdown: CancellationToken,
 }
@@ -75,7 +75,7 @@ impl Worker {
         runtime.allocated.get_or_insert_with(requested);
         let allocated_pod = resize::allocated_pod(&pod, &runtime);
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        let (sender, mail) = mpsc::channel(MAILBOX_CAPACITY);
+        let (sender, message) = mpsc::channel(MAILBOX_CAPACITY);
         let status = pod.status.clone().unwrap_or_default();
         let (snapshot, snapshot_receiver) = watch::channel(PodSnapshot {
             pod: pod.clone(),
@@ -99,7 +99,7 @@ impl Worker {
             tasks: JoinSet::new(),
             removals: Vec::new(),
             sender,
-            mailbox: mail,
+            mailbox: message,
             snapshot,
             status: None,
             mirror: None,
@@ -156,12 +156,12 @@ impl Worker {
                 }
             };
             tokio::select! {
-                mail = self.mailbox.recv() => match mail {
-                    Some(mail) => self.handle_message(mail),
+                message = self.mailbox.recv() => match message {
+                    Some(message) => self.handle_message(message),
                     None => return,
                 },
-                Some(ended) = self.tasks.join_next() => {
-                    if let Err(error) = ended && error.is_panic() {
+                Some(joined) = self.tasks.join_next() => {
+                    if let Err(error) = joined && error.is_panic() {
                         tracing::error!(uid = self.uid, %error, "a pod worker task panicked");
                     }
                     continue;
@@ -170,8 +170,8 @@ impl Worker {
                 () = self.shutdown.cancelled() => return,
             }
             // Drain the mailbox, so that one plan covers all pending messages.
-            while let Ok(mail) = self.mailbox.try_recv() {
-                self.handle_message(mail);
+            while let Ok(message) = self.mailbox.try_recv() {
+                self.handle_message(message);
             }
         }
     }
@@ -324,16 +324,16 @@ impl Worker {
         }
     }
 
-    fn handle_message(&mut self, mail: PodMessage) {
-        self.confirmed |= matches!(mail, PodMessage::Pod(_) | PodMessage::Deleted);
-        match mail {
+    fn handle_message(&mut self, message: PodMessage) {
+        self.confirmed |= matches!(message, PodMessage::Pod(_) | PodMessage::Deleted);
+        match message {
             PodMessage::Pod(pod) => self.handle_pod_update(pod),
             PodMessage::Deleted => self.observe(Report::Deleted),
             PodMessage::ReferenceChanged => {
                 self.observe(Report::TryAgain);
                 self.refresh();
             }
-            // Mesh membership is checked on every sync.
+            // The message only wakes the worker, which checks mesh membership on every sync.
             PodMessage::MeshChanged => {}
             PodMessage::Report(report) => self.handle_report(*report),
             PodMessage::Mirror(snapshot) => {
@@ -482,8 +482,8 @@ impl Worker {
 
     /// Refreshes the ConfigMap, Secret, downward API and projected volumes in a separate task.
     fn refresh(&mut self) {
-        let any = volumes::volumes(&self.pod).any(volumes::payload::is_api_volume);
-        if !any || self.runtime.volumes != VolumeState::Ready {
+        let has_api_volumes = volumes::volumes(&self.pod).any(volumes::payload::is_api_volume);
+        if !has_api_volumes || self.runtime.volumes != VolumeState::Ready {
             return;
         }
         if self.refreshing {
@@ -496,13 +496,13 @@ impl Worker {
             self.allocated_pod.clone(),
             self.directory.clone(),
         );
-        let (sender, facts) = (self.sender.clone(), execute::downward_values(self));
+        let (sender, downward_values) = (self.sender.clone(), execute::downward_values(self));
         self.tasks.spawn(async move {
             let sources = volumes::payload::Sources {
                 pod: &pod,
                 references: &manager.references,
                 tokens: &manager.tokens,
-                facts: &facts,
+                downward_values: &downward_values,
             };
             let result = volumes::refresh(&directory, &sources).await;
             let _ = sender.send(PodMessage::Refreshed(result)).await;

@@ -6,7 +6,8 @@ use trireme_model::kinds;
 /// Common handler names for the default runtime, the only one that this node has.
 pub(crate) const HANDLERS: [&str; 3] = ["", "runc", "youki"];
 
-/// Fails if the pod's RuntimeClass names an unsupported handler. The class existed when the pod was created.
+/// Fails if the pod's RuntimeClass has an unsupported handler. Admission has already checked that the class existed
+/// when the pod was created.
 pub(crate) async fn check(client: &Client, class: &str) -> Result<(), String> {
     if class.is_empty() {
         return Ok(());

@@ -23,37 +23,37 @@ pub(crate) fn identity(
     context: &SecurityContext,
 ) -> Result<Identity, StartFailure> {
     let config = |text: String| StartFailure::Config(text);
-    let title = format!(
+    let container_ref = format!(
         "(pod: \"{}_{}({})\", container: {})",
         pod.metadata.name.as_deref().unwrap_or_default(),
         pod.metadata.namespace.as_deref().unwrap_or_default(),
         pod.metadata.uid.as_deref().unwrap_or_default(),
         container.name
     );
-    let wanted = context.run_as_user.or(pod_context.run_as_user);
+    let requested = context.run_as_user.or(pod_context.run_as_user);
     let non_root = context.run_as_non_root.or(pod_context.run_as_non_root) == Some(true);
-    let text = match wanted {
+    let text = match requested {
         Some(uid) => uid.to_string(),
         None => image.config.user.clone(),
     };
     let resolved = trireme_image::resolve_user(&image.layers, &text)
         .map_err(|error| StartFailure::Create(error.to_string()))?;
     if non_root {
-        if wanted == Some(0) {
+        if requested == Some(0) {
             return Err(config(format!(
-                "container's runAsUser breaks non-root policy {title}"
+                "container's runAsUser breaks non-root policy {container_ref}"
             )));
         }
-        if wanted.is_none() {
+        if requested.is_none() {
             let name = text.split(':').next().unwrap_or_default();
             if !name.is_empty() && name.parse::<u32>().is_err() {
                 return Err(config(format!(
-                    "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {title}"
+                    "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {container_ref}"
                 )));
             }
             if resolved.uid == 0 {
                 return Err(config(format!(
-                    "container has runAsNonRoot and image will run as root {title}"
+                    "container has runAsNonRoot and image will run as root {container_ref}"
                 )));
             }
         }
@@ -90,13 +90,13 @@ pub(crate) fn identity(
 }
 
 /// Returns the seccomp profile: the container's, else the pod's, else unconfined.
-pub(crate) fn seccomp(pod: &PodSecurityContext, own: &SecurityContext) -> Seccomp {
-    let profile = own
+pub(crate) fn seccomp(pod: &PodSecurityContext, container_context: &SecurityContext) -> Seccomp {
+    let profile = container_context
         .seccomp_profile
         .as_ref()
         .or(pod.seccomp_profile.as_ref());
     match profile {
-        _ if own.privileged == Some(true) => Seccomp::Unconfined,
+        _ if container_context.privileged == Some(true) => Seccomp::Unconfined,
         Some(profile) if profile.type_ == "RuntimeDefault" => Seccomp::RuntimeDefault,
         Some(profile) if profile.type_ == "Localhost" => {
             let name = profile.localhost_profile.as_deref().unwrap_or_default();
@@ -129,10 +129,10 @@ pub(crate) fn target_pid_namespace(
         .map_err(|error| StartFailure::Create(error.to_string()))?;
     let process = all.into_iter().find_map(|status| {
         let label = |name: &str| status.spec.labels.get(name).map(String::as_str);
-        let wanted = label("io.kubernetes.pod.uid") == Some(uid)
+        let requested = label("io.kubernetes.pod.uid") == Some(uid)
             && label("io.kubernetes.container.name") == Some(target);
         match status.state {
-            ContainerState::Running { pid, .. } if wanted => Some(pid),
+            ContainerState::Running { pid, .. } if requested => Some(pid),
             _ => None,
         }
     });
@@ -155,7 +155,9 @@ mod tests {
     fn container_profile_overrides_pod_and_privileged_is_unconfined() {
         let pod: PodSecurityContext =
             serde_json::from_value(json!({"seccompProfile": {"type": "RuntimeDefault"}})).unwrap();
-        let of = |own: serde_json::Value| seccomp(&pod, &serde_json::from_value(own).unwrap());
+        let of = |container_context: serde_json::Value| {
+            seccomp(&pod, &serde_json::from_value(container_context).unwrap())
+        };
         assert_eq!(of(json!({})), Seccomp::RuntimeDefault);
         assert_eq!(of(json!({"privileged": true})), Seccomp::Unconfined);
         assert_eq!(

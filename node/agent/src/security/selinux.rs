@@ -51,10 +51,10 @@ pub(crate) async fn prepare(
     let mut layers = layers.to_vec();
     let work = move || {
         let categories = categories(&directory, &others)?;
-        let own = policy
+        let assigned = policy
             .labels(&pod, &container, categories)
             .map_err(|error| error.to_string())?;
-        for label in own.process.iter().chain([&own.files]) {
+        for label in assigned.process.iter().chain([&assigned.files]) {
             if !is_valid_label(label) {
                 return Err(format!(
                     "seLinuxOptions: label {label} is not valid in the node's policy: the user, role, type and \
@@ -63,7 +63,7 @@ pub(crate) async fn prepare(
             }
         }
         let relabel = |path: &Path, label: Option<Label>| {
-            let label = label.as_ref().unwrap_or(&own.files).to_string();
+            let label = label.as_ref().unwrap_or(&assigned.files).to_string();
             volumes::label::relabel(path, &label).map_err(|error| {
                 format!("failed to relabel {} as {label}: {error}", path.display())
             })
@@ -92,13 +92,13 @@ pub(crate) async fn prepare(
             relabel(&layer, Some(policy.layers.clone()))?;
         }
         Ok(SeLinux {
-            process: own.process.as_ref().map(Label::to_string),
-            files: Some(own.files.to_string()),
+            process: assigned.process.as_ref().map(Label::to_string),
+            files: Some(assigned.files.to_string()),
             queues: shared_label.as_ref().map(Label::to_string),
         })
     };
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| error.to_string())?
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| error.to_string())?
 }
 
 /// Reads the container policy. This happens for each container, because a policy may be installed while the node runs.
@@ -113,9 +113,9 @@ fn policy() -> Result<Policy, String> {
             .join(name)
             .join("contexts/lxc_contexts"),
     };
-    let missing = |what: String| {
+    let missing = |detail: String| {
         format!(
-            "the node's SELinux policy does not support containers ({what}); install container-selinux"
+            "the node's SELinux policy does not support containers ({detail}); install container-selinux"
         )
     };
     let text = std::fs::read_to_string(&file);
@@ -132,8 +132,8 @@ fn policy() -> Result<Policy, String> {
     }
 }
 
-/// Returns false if the policy rejects the label. Without permission to check, an invalid label fails later, when it is
-/// used.
+/// Returns false if the SELinux policy rejects the label. If the agent lacks permission to run the check, returns true,
+/// and an invalid label fails when it is used.
 fn is_valid_label(label: &Label) -> bool {
     let checked = std::fs::write(CONTEXT_CHECK_FILE, label.to_string());
     !checked.is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
@@ -145,20 +145,22 @@ fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categorie
     static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
     let _guard = lock(&ALLOCATION_LOCK);
     let file = directory.categories();
-    if let Some(own) = checkpoint::read_json(&file) {
-        return Ok(own);
+    if let Some(assigned) = checkpoint::read_json(&file) {
+        return Ok(assigned);
     }
     let failed = |error: io::Error| format!("{}: {error}", file.display());
-    let named = others.iter().flat_map(|pod| labels::named_categories(pod));
-    let mut taken: BTreeSet<Categories> = named.collect();
+    let requested = others
+        .iter()
+        .flat_map(|pod| labels::explicit_categories(pod));
+    let mut in_use: BTreeSet<Categories> = requested.collect();
     for uid in checkpoint::pod_uids(directory.data()).map_err(failed)? {
         let other = PodDirectory::new(directory.data(), &uid);
-        taken.extend(checkpoint::read_json::<Categories>(&other.categories()));
+        in_use.extend(checkpoint::read_json::<Categories>(&other.categories()));
     }
-    let own = labels::free_categories(directory.uid(), &taken);
-    let own = own.ok_or("no free SELinux MCS level is left")?;
-    checkpoint::write_json(&file, &own).map_err(failed)?;
-    Ok(own)
+    let assigned = labels::free_categories(directory.uid(), &in_use);
+    let assigned = assigned.ok_or("no free SELinux MCS level is left")?;
+    checkpoint::write_json(&file, &assigned).map_err(failed)?;
+    Ok(assigned)
 }
 
 #[cfg(test)]
@@ -169,11 +171,11 @@ mod tests {
     fn categories_are_unique_and_stable() {
         let data = tempfile::tempdir().unwrap();
         let [one, other] = ["one", "other"].map(|uid| PodDirectory::new(data.path(), uid));
-        let wanted = labels::free_categories("one", &BTreeSet::new()).unwrap();
-        checkpoint::write_json(&other.categories(), &wanted).unwrap();
-        let got = categories(&one, &[]).unwrap();
-        assert_ne!(got, wanted);
+        let first_choice = labels::free_categories("one", &BTreeSet::new()).unwrap();
+        checkpoint::write_json(&other.categories(), &first_choice).unwrap();
+        let allocated = categories(&one, &[]).unwrap();
+        assert_ne!(allocated, first_choice);
         other.remove().unwrap();
-        assert_eq!(categories(&one, &[]), Ok(got));
+        assert_eq!(categories(&one, &[]), Ok(allocated));
     }
 }

@@ -47,9 +47,9 @@ impl UserNamespaces {
             return Ok(*first);
         }
         let ranges = self.ranges.as_ref().map_err(Clone::clone)?;
-        let taken = allocated.values().copied().collect();
+        let in_use = allocated.values().copied().collect();
         let first = ranges
-            .first_free(&taken)
+            .first_free(&in_use)
             .ok_or("no free UID range is left for a user namespace")?;
         checkpoint::write_json(&directory.users(), &first).map_err(|error| error.to_string())?;
         allocated.insert(uid.to_owned(), first);

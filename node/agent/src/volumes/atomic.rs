@@ -56,11 +56,11 @@ pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> 
         now.strftime("%Y_%m_%d_%H_%M_%S"),
         now.subsec_nanosecond()
     );
-    let fresh = directory.join(&name);
-    std::fs::create_dir(&fresh)?;
-    std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(0o755))?;
+    let new_dir = directory.join(&name);
+    std::fs::create_dir(&new_dir)?;
+    std::fs::set_permissions(&new_dir, std::fs::Permissions::from_mode(0o755))?;
     for (path, file) in payload {
-        let target = fresh.join(path);
+        let target = new_dir.join(path);
         if let Some(parent) = target.parent() {
             std::fs::create_dir_all(parent)?;
         }
@@ -91,12 +91,12 @@ pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> 
 
 /// Updates the visible symlinks: one for each top-level path component.
 fn update_links(directory: &Path, payload: &Payload) -> io::Result<()> {
-    let wanted: BTreeSet<PathBuf> = payload
+    let top_level_names: BTreeSet<PathBuf> = payload
         .keys()
         .filter_map(|path| path.components().next())
         .map(|first| PathBuf::from(first.as_os_str()))
         .collect();
-    for name in &wanted {
+    for name in &top_level_names {
         match symlink(Path::new(DATA).join(name), directory.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -106,7 +106,7 @@ fn update_links(directory: &Path, payload: &Payload) -> io::Result<()> {
         let entry = entry?;
         let name = PathBuf::from(entry.file_name());
         let hidden = name.to_string_lossy().starts_with("..");
-        if !hidden && !wanted.contains(&name) {
+        if !hidden && !top_level_names.contains(&name) {
             std::fs::remove_file(entry.path())?;
         }
     }
@@ -183,8 +183,8 @@ mod tests {
     #[test]
     fn rejects_escaping_paths() {
         assert!(check_path("a/b").is_ok());
-        for bad in ["", "/a", "../a", "a/../b", "..a"] {
-            assert!(check_path(bad).is_err(), "{bad}");
+        for invalid in ["", "/a", "../a", "a/../b", "..a"] {
+            assert!(check_path(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -25,7 +25,7 @@ pub(super) fn publish_path(pod: &PodDirectory, volume: &str) -> PathBuf {
 }
 
 /// Removes what a driver leaves behind after unpublishing a device.
-pub(super) fn clear(published: &Path) {
+pub(super) fn remove_publish_path(published: &Path) {
     let _ = std::fs::remove_file(published);
     // Remove the volume's directory if no other pod uses it.
     let _ = published.parent().map(std::fs::remove_dir);
@@ -79,10 +79,10 @@ pub(crate) fn devices(
     container: &Container,
     directory: &PodDirectory,
 ) -> Result<Vec<Device>, String> {
-    let wanted = container.volume_devices.iter().flatten();
-    wanted
-        .map(|wanted| {
-            let volume = &wanted.name;
+    let requested = container.volume_devices.iter().flatten();
+    requested
+        .map(|requested| {
+            let volume = &requested.name;
             let found = claim::resolved(directory, volume);
             let found = found.ok_or_else(|| format!("volume {volume:?} is not set up"))?;
             if !found.block {
@@ -91,7 +91,7 @@ pub(crate) fn devices(
             let permissions = if found.read_only { "r" } else { "rwm" };
             Ok(Device {
                 host_path: found.path,
-                container_path: PathBuf::from(&wanted.device_path),
+                container_path: PathBuf::from(&requested.device_path),
                 permissions: permissions.to_owned(),
             })
         })

@@ -103,8 +103,8 @@ pub(super) async fn prepare(
             }
             // `fsGroup` does not apply to hostPath volumes, which belong to the host, or to block devices.
             let has_files = !matches!(source, Source::Host(..) | Source::Device(..));
-            let is_ours = !read_only && has_files;
-            let group = FsGroup::of(pod).filter(|_| is_ours);
+            let applies_fs_group = !read_only && has_files;
+            let group = FsGroup::of(pod).filter(|_| applies_fs_group);
             blocking(move || {
                 source.set_up()?;
                 group.map_or(Ok(()), |group| group.apply(source.path()))
@@ -131,8 +131,8 @@ pub(super) async fn prepare(
     .await
 }
 
-/// Creates the directory of a new `local-path` volume. If the directory of an older one is missing, records an event on
-/// the claim and fails.
+/// Creates the directory of a new `local-path` volume. If the volume was used before and its directory is missing,
+/// records an event on the claim and fails.
 async fn provision(
     manager: &VolumeManager,
     pod: &Pod,
@@ -276,10 +276,10 @@ fn source(
         return Err("the volume is being deleted".to_owned());
     }
     match lookup(&metadata.labels, NODE_LABEL) {
-        Some(home) if home == node => Ok(Source::Provisioned(path)),
-        home => Err(format!(
+        Some(owner_node) if owner_node == node => Ok(Source::Provisioned(path)),
+        owner_node => Err(format!(
             "the volume's directory is on node {:?}",
-            home.unwrap_or_default()
+            owner_node.unwrap_or_default()
         )),
     }
 }
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_mounts_only_its_own_existing_directories() {
+    fn mounts_only_existing_directories_of_this_node() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("volumes/v");
         let spec = json!({"local": {"path": path}});
@@ -313,14 +313,14 @@ mod tests {
         let source = |metadata: &Value| source(&volume(metadata, &spec), &pod, "a");
         let error = source(&own("b")).unwrap_err();
         assert_eq!(error, "the volume's directory is on node \"b\"");
-        let by_hand = source(&json!({})).unwrap();
-        assert!(by_hand.set_up().is_err());
-        let made = source(&own("a")).unwrap();
-        assert!(made.set_up().is_err());
+        let static_volume = source(&json!({})).unwrap();
+        assert!(static_volume.set_up().is_err());
+        let provisioned = source(&own("a")).unwrap();
+        assert!(provisioned.set_up().is_err());
         std::fs::create_dir_all(&path).unwrap();
         std::fs::write(path.join("file"), "kept").unwrap();
-        made.set_up().unwrap();
-        by_hand.set_up().unwrap();
+        provisioned.set_up().unwrap();
+        static_volume.set_up().unwrap();
         assert_eq!(std::fs::read_to_string(path.join("file")).unwrap(), "kept");
     }
 

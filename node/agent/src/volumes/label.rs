@@ -51,13 +51,13 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
         rustix::fs::setxattr(path, LABEL_ATTRIBUTE, label.as_bytes(), XattrFlags::empty())
     };
     // The `/proc/self/fd` path refers to the opened file itself, even if it is a symlink.
-    let below = each_file(&path, |file| {
+    let children = each_file(&path, |file| {
         Ok(set(Path::new(&format!(
             "/proc/self/fd/{}",
             file.as_raw_fd()
         )))?)
     });
-    match below.and_then(|()| Ok(set(&path)?)) {
+    match children.and_then(|()| Ok(set(&path)?)) {
         // The file system has one label for all files, or is read-only.
         Err(error)
             if matches!(
@@ -67,7 +67,7 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
         {
             Ok(())
         }
-        done => done,
+        result => result,
     }
 }
 

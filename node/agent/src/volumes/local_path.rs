@@ -1,7 +1,7 @@
 //! Creates the directory of a `local-path` volume exactly once.
 //!
 //! A missing directory means either that the volume is new or that its data is lost, and a pod must never start on an
-//! empty directory in the second case. The API does not tell the two apart, so the node keeps records:
+//! empty directory in the second case. The API does not distinguish the two, so the node keeps records:
 //!
 //! ```text
 //! volume-records/preexisting.json   volumes that this node already had when it first listed them
@@ -57,7 +57,8 @@ impl Records {
 
     /// Removes the record of a volume that was deleted from the API.
     pub fn remove(&self, volume: &str) {
-        // Most often the volume was never mounted; a leftover empty file does no harm.
+        // Ignore errors. The record usually does not exist because the volume was never mounted, and a leftover record
+        // is harmless.
         let _ = std::fs::remove_file(self.created(volume));
     }
 
@@ -99,8 +100,9 @@ impl Records {
     }
 }
 
-/// Returns whether the volume was provisioned for this pod and no agent has reported on the pod yet. This covers
-/// volumes that were provisioned shortly before the node's first list, as during its upgrade.
+/// Returns true if the volume was provisioned for this pod and no agent has reported a status for the pod yet. This
+/// covers volumes that were provisioned shortly before the node first listed its volumes, for example during the node's
+/// upgrade.
 fn is_first_consumer(volume: &PersistentVolume, pod: &Pod) -> bool {
     let started = pod.status.as_ref().and_then(|it| it.start_time.as_ref());
     let pod_created = pod.metadata.creation_timestamp.as_ref();
@@ -112,7 +114,7 @@ fn create(path: &Path) -> io::Result<()> {
     std::fs::create_dir_all(path)?;
     // The pod may run as any user.
     std::fs::set_permissions(path, Permissions::from_mode(0o777))?;
-    // The directory must be durable before the record that says so.
+    // Sync the directory before its `created` record is written.
     sync_parent(path)
 }
 
@@ -142,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_directory_is_created_once() {
+    fn new_directory_is_created_once() {
         let data = tempfile::tempdir().unwrap();
         let (records, path) = (Records::of(data.path()), data.path().join("volumes/pvc-1"));
         records.record_first_list(&BTreeSet::new()).unwrap();
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preexisting_volume_is_created_only_for_its_first_consumer() {
+    fn preexisting_volume_is_created_only_for_first_consumer() {
         for listed in [false, true] {
             let data = tempfile::tempdir().unwrap();
             let (records, path) = (Records::of(data.path()), data.path().join("pvc-1"));
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_recreated_for_another_claim_needs_its_directory() {
+    fn volume_recreated_for_another_claim_requires_existing_directory() {
         let data = tempfile::tempdir().unwrap();
         let (records, path) = (Records::of(data.path()), data.path().join("pvc-1"));
         records.record_first_list(&BTreeSet::new()).unwrap();

@@ -123,7 +123,7 @@ async fn set_up(
     volume: &Volume,
 ) -> Result<(), String> {
     let (pod, name) = (sources.pod, &volume.name);
-    let done = match Remote::of_pod(pod, volume) {
+    let result = match Remote::of_pod(pod, volume) {
         Some(remote) => {
             let mounted = remote::mount(manager, directory, pod, name, remote).await;
             mounted.map(drop)
@@ -133,7 +133,7 @@ async fn set_up(
         None if volume.image.is_some() => Ok(()),
         None => set_up_local(directory, volume, sources).await,
     };
-    done.map_err(|cause| format!("MountVolume.SetUp failed for volume {name:?} : {cause}"))
+    result.map_err(|cause| format!("MountVolume.SetUp failed for volume {name:?} : {cause}"))
 }
 
 /// Updates the ConfigMap, Secret, downward API and projected volumes.
@@ -264,7 +264,7 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
     let kind = source.type_.as_deref().unwrap_or_default();
     let found = std::fs::metadata(path);
     let missing = matches!(&found, Err(error) if error.kind() == io::ErrorKind::NotFound);
-    let mismatch = |what: &str| Err(format!("{} is not {what}", source.path));
+    let mismatch = |expected: &str| Err(format!("{} is not {expected}", source.path));
     let is = |test: &dyn Fn(std::fs::FileType) -> bool| {
         found
             .as_ref()
@@ -319,8 +319,8 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
     }
 }
 
-/// Returns true if anything is mounted at or below a path. It reads only the mount table, because a file system whose
-/// server is down would block.
+/// Returns true if anything is mounted at or below a path. It reads only the mount table, because accessing a network
+/// file system whose server is down would block.
 fn is_mounted(path: &Path) -> io::Result<bool> {
     let mut mounts = trireme_container::mount_points()?.into_iter();
     Ok(mounts.any(|mount| mount.path.starts_with(path)))
@@ -367,14 +367,14 @@ pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
             "the pod still has remote volumes or prepared ResourceClaims",
         ));
     }
-    for left in [directory.claims(), directory.mounts()] {
-        remove_tree(&left)?;
+    for record_dir in [directory.claims(), directory.mounts()] {
+        remove_tree(&record_dir)?;
     }
     let root = directory.volumes();
     // Unmount first, so that no file is deleted through a mount.
     let mounts = trireme_container::mount_points()?;
     for mount in mounts.iter().rev().filter(|it| it.path.starts_with(&root)) {
-        // Ignore errors. The mount may be gone already, and the check below finds any that remain.
+        // Ignore errors. The path may already be unmounted, and the check below finds any mount that remains.
         let _ = umount2(&mount.path, MntFlags::MNT_DETACH);
     }
     if is_mounted(&root)? {

@@ -40,8 +40,8 @@ impl Export {
     /// `bg`, `mount.nfs` would succeed before mounting, and the pod would write to the node's disk.
     fn mount_options(&self) -> String {
         let all = self.options.iter().flat_map(|it| it.split(','));
-        let kept = all.filter(|it| *it != "bg" && !it.starts_with("retry="));
-        kept.chain(["retry=0"]).collect::<Vec<_>>().join(",")
+        let options = all.filter(|it| *it != "bg" && !it.starts_with("retry="));
+        options.chain(["retry=0"]).collect::<Vec<_>>().join(",")
     }
 
     pub fn read_only(mut self, read_only: bool) -> Export {
@@ -90,7 +90,8 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
     if output.status.success() {
         return Ok(());
     }
-    // `mount.nfs` makes the kernel load its NFS module, so a client that is still missing is unavailable.
+    // `mount.nfs` makes the kernel load its NFS module, so if `/proc/filesystems` still lists no NFS client, the kernel
+    // has none.
     let file_systems = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
     let stderr = String::from_utf8_lossy(&output.stderr);
     let stderr = stderr.trim().replace('\n', "; ");
@@ -115,7 +116,7 @@ pub(super) async fn unmount(target: &Path) -> Result<(), String> {
     thread.map_err(|error| error.to_string())?;
     let unmounted = match tokio::time::timeout(UNMOUNT_TIMEOUT, done).await {
         Ok(Ok(unmounted)) => unmounted,
-        _ => is_mounted(target).and_then(|still| match still {
+        _ => is_mounted(target).and_then(|still_mounted| match still_mounted {
             true => Err(io::ErrorKind::TimedOut.into()),
             false => Ok(()),
         }),

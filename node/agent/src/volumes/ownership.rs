@@ -53,8 +53,8 @@ fn root_matches(volume: &Path, group: u32) -> io::Result<bool> {
 /// Sets the group and group permissions on everything in a volume.
 fn set_volume_group(volume: &Path, group: u32) -> io::Result<()> {
     let group = Gid::from_raw(group);
-    let top = rustix::fs::open(volume, PATH_FLAGS, Mode::empty())?;
-    set_group(&top, group)?;
+    let root_fd = rustix::fs::open(volume, PATH_FLAGS, Mode::empty())?;
+    set_group(&root_fd, group)?;
     each_file(volume, |file| set_group(file, group))
 }
 
@@ -64,15 +64,15 @@ pub(super) fn each_file(
     visit: impl Fn(&OwnedFd) -> io::Result<()>,
 ) -> io::Result<()> {
     let is_directory = |mode| FileType::from_raw_mode(mode) == FileType::Directory;
-    let top = rustix::fs::open(volume, PATH_FLAGS, Mode::empty())?;
+    let root_fd = rustix::fs::open(volume, PATH_FLAGS, Mode::empty())?;
     let mut pending = Vec::new();
-    if is_directory(rustix::fs::fstat(&top)?.st_mode) {
+    if is_directory(rustix::fs::fstat(&root_fd)?.st_mode) {
         pending.push(PathBuf::from("."));
     }
     while let Some(path) = pending.pop() {
         let read = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let resolve_flags = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        let opened = rustix::fs::openat2(&top, &path, read, Mode::empty(), resolve_flags);
+        let opened = rustix::fs::openat2(&root_fd, &path, read, Mode::empty(), resolve_flags);
         let Some(directory) = unless_replaced(opened)? else {
             continue;
         };
@@ -109,7 +109,7 @@ fn set_group(file: &OwnedFd, group: Gid) -> io::Result<()> {
     rustix::fs::chownat(file, "", None, Some(group), AtFlags::EMPTY_PATH)?;
     let mode = rustix::fs::fstat(file)?.st_mode;
     let kind = FileType::from_raw_mode(mode);
-    let more = match kind {
+    let added_mode = match kind {
         FileType::Directory => DIRECTORY_MODE,
         // Symlinks have no mode.
         FileType::Symlink => return Ok(()),
@@ -117,7 +117,7 @@ fn set_group(file: &OwnedFd, group: Gid) -> io::Result<()> {
     };
     // An `O_PATH` descriptor can be chmodded only through its `/proc/self/fd` path, which refers to the same file.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    let mode = std::fs::Permissions::from_mode(mode & 0o7777 | more);
+    let mode = std::fs::Permissions::from_mode(mode & 0o7777 | added_mode);
     std::fs::set_permissions(path, mode)
 }
 

@@ -18,11 +18,12 @@ pub(crate) struct Sources<'a> {
     pub pod: &'a Pod,
     pub references: &'a ObjectCache,
     pub tokens: &'a Tokens,
-    pub facts: &'a DownwardValues,
+    pub downward_values: &'a DownwardValues,
 }
 
-fn mode(own: Option<i32>, default: u32) -> u32 {
-    own.and_then(|mode| u32::try_from(mode).ok())
+fn mode(explicit: Option<i32>, default: u32) -> u32 {
+    explicit
+        .and_then(|mode| u32::try_from(mode).ok())
         .unwrap_or(default)
 }
 
@@ -133,7 +134,7 @@ async fn project(
 /// Returns `runAsUser` if it is the same for all of the pod's containers.
 fn sole_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
-    let of_pod = spec.security_context.as_ref().and_then(|it| it.run_as_user);
+    let pod_user = spec.security_context.as_ref().and_then(|it| it.run_as_user);
     let all = spec
         .init_containers
         .iter()
@@ -143,7 +144,7 @@ fn sole_user(pod: &Pod) -> Option<u32> {
         it.security_context
             .as_ref()
             .and_then(|it| it.run_as_user)
-            .or(of_pod)
+            .or(pod_user)
     });
     let first = users.next()??;
     u32::try_from(first)
@@ -204,12 +205,12 @@ impl Keys<'_> {
                 }
                 None if optional => {}
                 None => {
-                    let (title, sort) = match self.kind {
+                    let (title, key_kind) = match self.kind {
                         ReferenceKind::ConfigMap => ("configmap", "config"),
                         ReferenceKind::Secret => ("secret", "secret"),
                     };
                     return Err(format!(
-                        "{title} references non-existent {sort} key: {}",
+                        "{title} references non-existent {key_kind} key: {}",
                         item.key
                     ));
                 }
@@ -232,9 +233,9 @@ fn downward_files(
     for item in items.into_iter().flatten() {
         let path = check_path(&item.path)?;
         let text = if let Some(selector) = &item.field_ref {
-            downward_api::field(sources.pod, sources.facts, selector)?
+            downward_api::field(sources.pod, sources.downward_values, selector)?
         } else if let Some(selector) = &item.resource_field_ref {
-            downward_api::resource(&containers, None, sources.facts, selector)?
+            downward_api::resource(&containers, None, sources.downward_values, selector)?
         } else {
             String::new()
         };

@@ -140,7 +140,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
                 }
             }
         }
-        let mut left = BTreeMap::new();
+        let mut failed = BTreeMap::new();
         for (name, volume) in std::mem::take(&mut due) {
             if let Err(error) = reclaim(&context, &volume).await {
                 tracing::warn!(
@@ -148,10 +148,10 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
                     error,
                     "failed to reclaim a volume's directory; retrying"
                 );
-                left.insert(name, volume);
+                failed.insert(name, volume);
             }
         }
-        due = left;
+        due = failed;
     }
 }
 

@@ -150,11 +150,11 @@ impl Entry {
 
     /// Returns other pods' records for the same CSI volume.
     pub fn others(&self, node: &Path) -> Vec<Record> {
-        let Remote::Driver(own) = &self.record.remote else {
+        let Remote::Driver(volume) = &self.record.remote else {
             return Vec::new();
         };
         let is_same = |entry: &Entry| match &entry.record.remote {
-            Remote::Driver(it) => (&it.driver, &it.handle) == (&own.driver, &own.handle),
+            Remote::Driver(it) => (&it.driver, &it.handle) == (&volume.driver, &volume.handle),
             Remote::Nfs(_) => false,
         };
         let entries = all_entries(node).into_iter();
@@ -222,7 +222,8 @@ pub(super) async fn mount(
         },
         file: directory.mounts().join(format!("{volume}.json")),
     };
-    // A mount from before a reboot is gone, but the driver may still have state to clean up.
+    // A reboot removes the mount, but the driver may still have state to clean up, so an earlier `Mounted` step becomes
+    // `Begun`.
     entry.set_step(old.map_or(Step::Wanted, |old| old.step.min(Step::Begun)))?;
     if attached {
         manager.context.node_changed.notify_one();
@@ -256,7 +257,7 @@ pub(super) async fn release(
     for (name, entry) in Entry::all(directory) {
         csi::expand::stop_watch(manager, directory.uid(), &name);
         let target = entry.record.remote.target_path(directory);
-        let done = match &entry.record.remote {
+        let result = match &entry.record.remote {
             _ if entry.record.step == Step::Wanted => entry.remove(),
             Remote::Driver(volume) => csi::unmount(manager, volume, &entry, &target).await,
             Remote::Nfs(_) => match nfs::unmount(&target).await {
@@ -264,7 +265,7 @@ pub(super) async fn release(
                 failed => failed,
             },
         };
-        if let Err(cause) = done {
+        if let Err(cause) = result {
             let prefix = "UnmountVolume.TearDown failed for volume";
             problems.push(format!("{prefix} {name:?} : {cause}"));
         } else if entry.record.attached {

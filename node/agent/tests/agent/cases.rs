@@ -284,17 +284,17 @@ async fn crashes_are_counted_and_previous_logs_kept() {
 
 async fn replaced_pod_does_not_restart_after_power_loss() {
     let mut fixture = Fixture::new().await;
-    let notes = tempfile::tempdir_in("/var/tmp").unwrap();
+    let markers = tempfile::tempdir_in("/var/tmp").unwrap();
     let pod = |name: &str| {
         let mut container = shell("app", &format!("echo begun >> /notes/{name}; sleep 1000"));
         container["volumeMounts"] = json!([{"name": "notes", "mountPath": "/notes"}]);
         json!({"terminationGracePeriodSeconds": 1, "containers": [container],
-            "volumes": [{"name": "notes", "hostPath": {"path": notes.path()}}]})
+            "volumes": [{"name": "notes", "hostPath": {"path": markers.path()}}]})
     };
     fixture.pod("replaced", pod("replaced"));
     fixture.pod("kept", pod("kept"));
     let start_count = |name: &str| {
-        let text = std::fs::read_to_string(notes.path().join(name));
+        let text = std::fs::read_to_string(markers.path().join(name));
         text.unwrap_or_default().lines().count()
     };
     fixture.running("replaced").await;
@@ -551,13 +551,13 @@ async fn pod_start_latency() {
     let mut times = Vec::new();
     for number in 0..15 {
         let name = format!("quick-{number}");
-        let began = Instant::now();
+        let started = Instant::now();
         fixture.pod(
             &name,
             json!({"terminationGracePeriodSeconds": 1, "containers": [shell("app", "sleep 1000")]}),
         );
         fixture.running(&name).await;
-        times.push(began.elapsed().as_millis());
+        times.push(started.elapsed().as_millis());
         assert!(!meta::uid(&fixture.api.get(kinds::POD, "default", &name).unwrap()).is_empty());
     }
     times.sort_unstable();

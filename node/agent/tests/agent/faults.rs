@@ -43,7 +43,7 @@ async fn kill_at_each_step(
 
 async fn agent_killed_at_every_step_repeats_nothing() {
     let mut fixture = Fixture::new().await;
-    let notes = fixture.directory.path().join("notes");
+    let markers = fixture.directory.path().join("notes");
     let recording = |name: &str, then: &str| {
         let mut container = shell(name, &format!("echo {name} >> /notes/ran; {then}"));
         container["volumeMounts"] = json!([{"name": "notes", "mountPath": "/notes"}]);
@@ -55,7 +55,7 @@ async fn agent_killed_at_every_step_repeats_nothing() {
         "preStop": {"exec": {"command": ["sh", "-c", "echo > /notes/stop"]}},
     });
     let pod = fixture.pod("steps", json!({
-        "volumes": [{"name": "notes", "hostPath": {"path": notes}}, {"name": "fast", "emptyDir": {"medium": "Memory"}}],
+        "volumes": [{"name": "notes", "hostPath": {"path": markers}}, {"name": "fast", "emptyDir": {"medium": "Memory"}}],
         "initContainers": [recording("init", "true")], "containers": [app],
     }));
     let is_ready = |pod: Option<Value>| pod.is_some_and(|pod| condition(&pod, "Ready") == "True");
@@ -71,10 +71,10 @@ async fn agent_killed_at_every_step_repeats_nothing() {
     );
     assert!(starting >= 3 && stopping >= 2);
     assert_eq!(
-        std::fs::read_to_string(notes.join("ran")).unwrap(),
+        std::fs::read_to_string(markers.join("ran")).unwrap(),
         "init\napp\n"
     );
-    assert!(notes.join("stop").exists());
+    assert!(markers.join("stop").exists());
     fixture.finish().await;
 }
 

@@ -24,7 +24,7 @@ pub const POD_PIDS_LIMIT: u64 = 64;
 pub struct Fixture {
     pub api: Api,
     pub directory: tempfile::TempDir,
-    pub client: reqwestless::Client,
+    pub client: https::Client,
     agent: Option<Child>,
     serving: tokio::task::JoinHandle<()>,
 }
@@ -159,7 +159,7 @@ impl Fixture {
         let name = directory.path().file_name().unwrap().to_string_lossy();
         let cgroup = format!("/trireme-test-agent-{}", name.trim_start_matches('.'));
         write("cgroup", &cgroup);
-        let tls = reqwestless::server_config(&node, &node_key);
+        let tls = https::server_config(&node, &node_key);
         let api = Api::new();
         let serving = tokio::spawn(api.clone().serve(listener, tls));
         api.put(
@@ -173,7 +173,7 @@ impl Fixture {
                    "metadata": {"name": "kubernetes", "namespace": "default"},
                    "spec": {"clusterIP": "10.43.0.1", "ports": [{"name": "https", "port": 443}]}}),
         );
-        let client = reqwestless::Client::new(&ca_pem, &admin, &admin_key);
+        let client = https::Client::new(&ca_pem, &admin, &admin_key);
         let mut fixture = Fixture {
             api,
             directory,
@@ -241,9 +241,14 @@ impl Fixture {
         )
     }
 
-    pub async fn wait(&self, what: &str, name: &str, done: impl Fn(&Value) -> bool) -> Value {
+    pub async fn wait(
+        &self,
+        description: &str,
+        name: &str,
+        done: impl Fn(&Value) -> bool,
+    ) -> Value {
         self.api
-            .wait(what, kinds::POD, "default", name, |pod| {
+            .wait(description, kinds::POD, "default", name, |pod| {
                 pod.is_some_and(&done)
             })
             .await
@@ -278,7 +283,7 @@ impl Fixture {
         }
     }
 
-    /// Deletes a pod and waits until its object is gone.
+    /// Deletes a pod and waits until its object is removed from the API.
     pub async fn delete(&self, name: &str) {
         self.api.delete(kinds::POD, "default", name, 1);
         self.api
@@ -291,19 +296,20 @@ impl Fixture {
         self.client.get(NODE_IP, &path).await
     }
 
-    /// Waits until the log contains `wanted` and returns it. A container is running before it writes its first line.
-    pub async fn log_with(&self, name: &str, container: &str, wanted: &str) -> String {
+    /// Waits until the log contains `expected` and returns the log. Waiting is necessary because a container is
+    /// reported as running before it writes its first line.
+    pub async fn log_with(&self, name: &str, container: &str, expected: &str) -> String {
         let written = async {
             loop {
                 let log = self.logs(name, container, "").await;
-                if log.contains(wanted) {
+                if log.contains(expected) {
                     return log;
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
         let log = tokio::time::timeout(TIMEOUT, written).await;
-        log.unwrap_or_else(|_| panic!("timed out waiting for {wanted:?} in the log"))
+        log.unwrap_or_else(|_| panic!("timed out waiting for {expected:?} in the log"))
     }
 
     pub fn data(&self) -> PathBuf {
@@ -339,12 +345,12 @@ impl Fixture {
 
     async fn wait_for_empty_pods(&self) {
         let pods = self.data().join("pods");
-        let gone = async {
+        let emptied = async {
             while std::fs::read_dir(&pods).unwrap().next().is_some() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, gone)
+        tokio::time::timeout(TIMEOUT, emptied)
             .await
             .expect("pod directories were not removed");
     }
@@ -402,7 +408,7 @@ pub fn container<'a>(pod: &'a Value, name: &str) -> &'a Value {
 }
 
 /// A minimal HTTPS client.
-pub mod reqwestless {
+pub mod https {
     use super::*;
     use bytes::Bytes;
     use http_body_util::{BodyExt, Empty};

@@ -30,11 +30,11 @@ fn enter_namespaces() {
         vec!["link", "set", "lo", "up"],
         vec!["address", "add", &address, "dev", "lo"],
     ] {
-        let done = std::process::Command::new("ip")
+        let status = std::process::Command::new("ip")
             .args(&args)
             .status()
             .expect("ip");
-        assert!(done.success(), "ip {args:?}");
+        assert!(status.success(), "ip {args:?}");
     }
 }
 

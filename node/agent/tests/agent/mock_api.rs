@@ -200,7 +200,7 @@ impl Api {
     /// Waits until the object satisfies the condition.
     pub async fn wait(
         &self,
-        what: &str,
+        description: &str,
         kind: &Kind,
         namespace: &str,
         name: &str,
@@ -226,7 +226,7 @@ impl Api {
                     .map(|e| format!("{} {}", e["reason"], e["message"]))
                     .collect();
                 panic!(
-                    "timed out waiting for: {what}; the status of {name} is {:#}\n{events:#?}",
+                    "timed out waiting for: {description}; the status of {name} is {:#}\n{events:#?}",
                     now["status"]
                 );
             }

@@ -6,7 +6,7 @@ use trireme_model::{kinds, meta};
 
 cases![
     static_pods_follow_manifests,
-    a_running_pod_is_resized,
+    running_pod_is_resized,
     pod_gets_user_namespace,
 ];
 
@@ -48,7 +48,7 @@ async fn static_pods_follow_manifests() {
         .await;
     assert_eq!(fixture.log_with(name, "app", "two").await, "two\n");
     std::fs::remove_file(&file).unwrap();
-    let is_gone = |pod: Option<&Value>| pod.is_none();
+    let is_deleted = |pod: Option<&Value>| pod.is_none();
     fixture
         .api
         .wait(
@@ -56,13 +56,13 @@ async fn static_pods_follow_manifests() {
             kinds::POD,
             "default",
             name,
-            is_gone,
+            is_deleted,
         )
         .await;
     fixture.finish().await;
 }
 
-async fn a_running_pod_is_resized() {
+async fn running_pod_is_resized() {
     let mut fixture = Fixture::new().await;
     let resources = |cpu: &str| json!({"requests": {"cpu": "10m"}, "limits": {"cpu": cpu}});
     let mut app =

@@ -33,7 +33,7 @@ impl CsiFixture {
     async fn new(driver_spec: Value) -> CsiFixture {
         let fixture = Fixture::new().await;
         let driver = Driver::new(DRIVER, NODE, fixture.data());
-        let home = driver.home();
+        let home = driver.plugin_dir();
         fixture.api.put(
             kinds::CSI_DRIVER,
             json!({"metadata": {"name": DRIVER}, "spec": driver_spec}),
@@ -83,8 +83,8 @@ impl CsiFixture {
         );
     }
 
-    fn inject_fault(&self, call: &str, what: &str) {
-        std::fs::write(self.home.join("orders").join(call), what).unwrap();
+    fn inject_fault(&self, call: &str, description: &str) {
+        std::fs::write(self.home.join("orders").join(call), description).unwrap();
     }
 
     fn clear_fault(&self, call: &str) {
@@ -107,14 +107,14 @@ impl CsiFixture {
     }
 }
 
-async fn eventually(what: &str, mut is_done: impl FnMut() -> bool) {
+async fn eventually(description: &str, mut is_done: impl FnMut() -> bool) {
     let polling = async {
         while !is_done() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     let result = tokio::time::timeout(TIMEOUT, polling).await;
-    result.unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
+    result.unwrap_or_else(|_| panic!("timed out waiting for: {description}"));
 }
 
 async fn wait_for_event(fixture: &Fixture, reason: &str, expected: &str) {
@@ -140,7 +140,7 @@ async fn drivers_mount_volumes_for_pods() {
     let ids = json!({DRIVER: format!("machine-of-{NODE}")}).to_string();
     fixture
         .api
-        .wait("marked", kinds::NODE, "", NODE, |node| {
+        .wait("node ID annotation", kinds::NODE, "", NODE, |node| {
             let marks = node.map(|node| &node["metadata"]["annotations"]);
             marks.is_some_and(|it| it["csi.volume.kubernetes.io/nodeid"] == ids.as_str())
         })
@@ -180,9 +180,13 @@ async fn drivers_mount_volumes_for_pods() {
     );
     // A driver that exits is deregistered.
     csi.driver.abort();
-    let gone = |node: Option<&Value>| node.is_some_and(|it| it["spec"]["drivers"] == json!([]));
+    let has_no_drivers =
+        |node: Option<&Value>| node.is_some_and(|it| it["spec"]["drivers"] == json!([]));
     let kind = kinds::CSI_NODE;
-    fixture.api.wait("forgotten", kind, "", NODE, gone).await;
+    fixture
+        .api
+        .wait("driver deregistered", kind, "", NODE, has_no_drivers)
+        .await;
     csi.pod("late", &pvc_volume("shared"));
     let expected = "driver name folders.example not found in the list of registered CSI drivers";
     wait_for_event(fixture, "FailedMount", expected).await;
@@ -306,7 +310,7 @@ async fn file_system_is_expanded_with_volume() {
     let done = |claim: Option<&Value>| {
         claim.is_some_and(|it| it["status"]["capacity"]["storage"] == "2Gi")
     };
-    let claim = api.wait("enlarged", kind, "default", "data", done).await;
+    let claim = api.wait("expanded", kind, "default", "data", done).await;
     assert!(claim["status"]["allocatedResourceStatuses"]["storage"].is_null());
     let size = std::fs::read_to_string(csi.home.join("sizes/data")).unwrap();
     assert_eq!(size, (2u64 << 30).to_string());
@@ -395,7 +399,7 @@ async fn nfs_volumes_use_mount_helper() {
             "command": ["sh", "-c", "cat /data/words; (echo x > /data/x) 2> /dev/null || echo refused; exec sleep 1000"],
             "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}),
     );
-    // The mount fails, whether the helper, the kernel's NFS client or the server is what is missing.
+    // The mount fails on any host, because the mount helper, the kernel's NFS client or the server is missing.
     wait_for_event(&fixture, "FailedMount", "files.invalid:/srv").await;
     let programs = fixture.directory.path().join("bin");
     std::fs::create_dir(&programs).unwrap();

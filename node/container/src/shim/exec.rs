@@ -22,7 +22,7 @@ pub(crate) fn run(directory: &Path, request_path: &Path, control: OwnedFd) -> i3
     let _ = nix::unistd::setsid();
     let _ = std::env::set_current_dir("/");
     signals::reset();
-    // SAFETY: plain system call.
+    // SAFETY: `umask` takes no pointers and cannot fail.
     unsafe { libc::umask(0o022) };
     let result = start_process(directory, request_path, &control);
     let (pid, children) = match result {
@@ -128,10 +128,10 @@ fn start_in_container(
 fn wait(pid: i32, children: &OwnedFd, control: &OwnedFd) -> Option<ExecStatus> {
     let mut watching = true;
     loop {
-        if let Some(ended) = signals::reap(pid) {
+        if let Some(exit) = signals::reap(pid) {
             return Some(ExecStatus {
-                exit_code: ended.exit_code,
-                signal: ended.signal,
+                exit_code: exit.exit_code,
+                signal: exit.signal,
             });
         }
         let mut list = vec![PollFd::new(children.as_fd(), PollFlags::POLLIN)];

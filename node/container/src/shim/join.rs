@@ -160,12 +160,17 @@ fn enter(
     // This fails if a symlink led outside the container's root.
     std::env::current_dir()?;
     become_user(process)?;
-    // Do not leak descriptors to the new process.
+    // Mark all descriptors above stderr close-on-exec, so that none leaks to the new process.
     //
-    // SAFETY: plain system call.
+    // SAFETY: `close_range` takes no pointers.
     unsafe {
-        let (init, last) = (3, libc::c_int::MAX);
-        libc::syscall(libc::SYS_close_range, init, last, libc::CLOSE_RANGE_CLOEXEC);
+        let (first, last) = (3, libc::c_int::MAX);
+        libc::syscall(
+            libc::SYS_close_range,
+            first,
+            last,
+            libc::CLOSE_RANGE_CLOEXEC,
+        );
     }
     capabilities::reset_effective(&*system)?;
     // Load the filter as late as possible. Without `no_new_privs`, loading requires a capability that is about to be
@@ -173,8 +178,8 @@ fn enter(
     if let Some(filter) = filter.filter(|_| !no_new_privs) {
         filter.load()?;
     }
-    if let Some(kept) = process.capabilities() {
-        capabilities::drop_privileges(kept, &*system)?;
+    if let Some(retained) = process.capabilities() {
+        capabilities::drop_privileges(retained, &*system)?;
     }
     if let Some(filter) = filter.filter(|_| no_new_privs) {
         filter.load()?;

@@ -119,7 +119,7 @@ impl LogFile {
             } else {
                 line_ends(&text[..remaining]).next_back().unwrap_or(0)
             };
-            let taken = match fitting {
+            let length = match fitting {
                 0 if self.bytes > 0 => {
                     self.rotate();
                     continue;
@@ -128,8 +128,8 @@ impl LogFile {
                 0 => line_ends(text).next().unwrap_or(text.len()),
                 count => count,
             };
-            self.append(&text[..taken]);
-            text = &text[taken..];
+            self.append(&text[..length]);
+            text = &text[length..];
         }
     }
 

@@ -86,8 +86,8 @@ pub(crate) fn reap(watched: i32) -> Option<ChildExit> {
 /// Kills and reaps every child after a failed start. A zombie reparented to the host's init would keep the container's
 /// PID namespace alive, and block the exit of the container's init process, until it is reaped.
 pub(crate) fn kill_children() {
-    let own = std::process::id();
-    let list = std::fs::read_to_string(format!("/proc/self/task/{own}/children"));
+    let own_pid = std::process::id();
+    let list = std::fs::read_to_string(format!("/proc/self/task/{own_pid}/children"));
     for pid in list
         .unwrap_or_default()
         .split_whitespace()

@@ -109,8 +109,8 @@ pub(crate) fn start(
     })
 }
 
-/// A private mount namespace for container setup. Only the container keeps these mounts, so its exit unmounts
-/// everything and it does not hold mounts of other pods.
+/// A private mount namespace for container setup. Only the container keeps the mounts made in it, so they are unmounted
+/// when the container exits, and the container does not keep other pods' mounts busy.
 struct MountNamespace {
     outside: fs::File,
 }
@@ -122,11 +122,11 @@ impl MountNamespace {
         };
         let outside = fs::File::open("/proc/self/ns/mnt").map_err(|e| failed(&e))?;
         unshare(CloneFlags::CLONE_NEWNS).map_err(|e| failed(&e))?;
-        let follows = spec
+        let receives_host_mounts = spec
             .mounts
             .iter()
             .any(|m| m.propagation == Propagation::HostToContainer);
-        let propagation = if follows {
+        let propagation = if receives_host_mounts {
             MsFlags::MS_SLAVE
         } else {
             MsFlags::MS_PRIVATE
@@ -456,9 +456,9 @@ pub(crate) fn protect_from_oom() {
 
 /// Tries to set this process's `oom_score_adj` and returns the resulting value, which the container can also be given.
 /// Lowering it requires `CAP_SYS_RESOURCE`, which an agent running in a container may lack.
-pub(crate) fn allowed_oom_score(wanted: i32) -> i32 {
-    if fs::write(OOM_SCORE_FILE, wanted.to_string()).is_ok() {
-        return wanted;
+pub(crate) fn allowed_oom_score(requested: i32) -> i32 {
+    if fs::write(OOM_SCORE_FILE, requested.to_string()).is_ok() {
+        return requested;
     }
     fs::read_to_string(OOM_SCORE_FILE)
         .ok()

@@ -90,15 +90,15 @@ fn detach_from_agent(cgroup_root: &str) -> Result<(), ContainerError> {
     let _ = nix::unistd::setsid();
     let _ = std::env::set_current_dir("/");
     signals::reset();
-    // SAFETY: plain system call.
+    // SAFETY: `umask` takes no pointers and cannot fail.
     unsafe { libc::umask(0o022) };
     prctl::set_child_subreaper(true)
         .map_err(|e| ContainerError::create(format!("failed to become a subreaper: {e}")))?;
     let _ = prctl::set_name(c"trireme-shim");
     start::protect_from_oom();
-    let own = Cgroup::new(format!("{}/shims", cgroup_root.trim_end_matches('/')));
-    own.create()?;
-    own.join(std::process::id())
+    let shim_cgroup = Cgroup::new(format!("{}/shims", cgroup_root.trim_end_matches('/')));
+    shim_cgroup.create()?;
+    shim_cgroup.join(std::process::id())
 }
 
 fn supervise(
@@ -252,13 +252,13 @@ fn poll_once(
         .collect();
     drop(list);
 
-    let mut kept = Vec::with_capacity(outputs.len());
+    let mut open_outputs = Vec::with_capacity(outputs.len());
     for (index, mut output) in outputs.drain(..).enumerate() {
         if !ready[first_output + index] || output.pump(log, clients) {
-            kept.push(output);
+            open_outputs.push(output);
         }
     }
-    *outputs = kept;
+    *outputs = open_outputs;
     for (index, client) in clients.iter_mut().enumerate() {
         if ready[first_client + index] {
             client.flush();

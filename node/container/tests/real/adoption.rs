@@ -52,16 +52,17 @@ async fn container_survives_agent_kill() {
     ));
     let file = fixture.directory.join("spec.json");
     std::fs::write(&file, serde_json::to_vec(&spec).expect("spec")).expect("spec");
-    let mut agent = std::process::Command::new(std::env::current_exe().expect("own path"))
-        .arg("agent")
-        .args([
-            &fixture.directory,
-            &PathBuf::from(&fixture.cgroup_root),
-            &file,
-        ])
-        .stdout(std::process::Stdio::piped())
-        .spawn()
-        .expect("agent");
+    let mut agent =
+        std::process::Command::new(std::env::current_exe().expect("path of the test binary"))
+            .arg("agent")
+            .args([
+                &fixture.directory,
+                &PathBuf::from(&fixture.cgroup_root),
+                &file,
+            ])
+            .stdout(std::process::Stdio::piped())
+            .spawn()
+            .expect("agent");
     let mut line = String::new();
     std::io::BufReader::new(agent.stdout.take().expect("stdout"))
         .read_line(&mut line)
@@ -115,7 +116,7 @@ async fn lost_shim_kills_container() {
         .expect("shim.json");
     let shim: serde_json::Value = serde_json::from_slice(&shim).expect("shim.json");
     let shim = shim["pid"].as_i64().expect("pid") as i32;
-    // SAFETY: plain system call on the shim of this very container.
+    // SAFETY: `kill` takes no pointers. The PID is that of this test's shim.
     unsafe { libc::kill(shim, libc::SIGKILL) };
     let exit = fixture.runtime.wait("orphan").await.expect("wait");
     assert_eq!(exit.exit_code, 255);
@@ -169,11 +170,11 @@ async fn adoption_waits_for_starting_shim() {
             tokio::task::yield_now().await;
         };
         let mut opening = Runtime::open(config(&fixture.directory, &fixture.cgroup_root));
-        let at_once = (&mut opening).now_or_never();
-        // SAFETY: plain system call on the shim of this very container.
+        let immediate = (&mut opening).now_or_never();
+        // SAFETY: `kill` takes no pointers. The PID is that of this test's shim.
         unsafe { libc::kill(pid, libc::SIGCONT) };
         assert!(
-            at_once.is_none(),
+            immediate.is_none(),
             "the runtime did not wait for the starting shim"
         );
         opening.await.expect("open again")

@@ -85,14 +85,14 @@ async fn exec_has_a_terminal() {
     let mut stdin = exec.stdin.take().expect("stdin");
     let mut stdout = exec.stdout.take().expect("stdout");
     assert!(exec.stderr.is_none());
-    let mut seen = String::new();
+    let mut received = String::new();
     let mut buffer = [0u8; 1024];
-    while !seen.contains("33 101") {
+    while !received.contains("33 101") {
         let count = stdout.read(&mut buffer).await.expect("read");
-        assert!(count > 0, "unexpected EOF after {seen:?}");
-        seen.push_str(&String::from_utf8_lossy(&buffer[..count]));
+        assert!(count > 0, "unexpected EOF after {received:?}");
+        received.push_str(&String::from_utf8_lossy(&buffer[..count]));
     }
-    assert!(seen.contains("/dev/pts/"), "{seen:?}");
+    assert!(received.contains("/dev/pts/"), "{received:?}");
     exec.terminal
         .as_ref()
         .expect("terminal")
@@ -125,7 +125,7 @@ async fn exec_probe_times_out_and_kills() {
         .expect("probe");
     assert_eq!(output.status.exit_code, 2);
     assert_eq!(output.output, b"well\n1\n2\n3");
-    let begun = Instant::now();
+    let started = Instant::now();
     let error = fixture
         .runtime
         .exec_collect(
@@ -138,8 +138,8 @@ async fn exec_probe_times_out_and_kills() {
         .expect_err("the command should time out");
     assert!(matches!(error, ContainerError::Timeout { .. }), "{error}");
     assert_eq!(error.to_string(), "command timed out after 500 ms");
-    assert!(begun.elapsed() < Duration::from_secs(5));
-    // The process must be killed, but the timing depends on the scheduler.
+    assert!(started.elapsed() < Duration::from_secs(5));
+    // The timed-out process is killed asynchronously, so poll until it disappears.
     loop {
         let output = fixture
             .runtime
@@ -280,14 +280,14 @@ async fn attach_reaches_a_terminal() {
             rows: 11,
         })
         .await;
-    let mut seen = String::new();
+    let mut received = String::new();
     let mut buffer = [0u8; 1024];
     // Resize events are not ordered with the input, so poll until the new size appears.
-    while !seen.contains("11 77") {
+    while !received.contains("11 77") {
         stdin.write_all(b"x\n").await.expect("write");
         let count = stdout.read(&mut buffer).await.expect("read");
-        assert!(count > 0, "unexpected EOF after {seen:?}");
-        seen.push_str(&String::from_utf8_lossy(&buffer[..count]));
+        assert!(count > 0, "unexpected EOF after {received:?}");
+        received.push_str(&String::from_utf8_lossy(&buffer[..count]));
     }
     fixture.finish().await;
 }

@@ -40,7 +40,7 @@ impl Fixture {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let temporary = tempfile::tempdir_in("/var/tmp").expect("temporary directory");
         let directory = temporary.path().to_path_buf();
-        make_layer(&directory.join("layer"));
+        create_layer(&directory.join("layer"));
         let cgroup_root = format!("/trireme-test-{}-{number}", std::process::id());
         let runtime = Runtime::open(config(&directory, &cgroup_root))
             .await
@@ -175,8 +175,8 @@ impl Fixture {
         self.runtime.remove_cgroups().expect("remove the cgroups");
         let directory = self.directory.display().to_string();
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("mounts");
-        let left: Vec<&str> = mounts.lines().filter(|l| l.contains(&directory)).collect();
-        assert!(left.is_empty(), "leaked mounts: {left:#?}");
+        let leaked: Vec<&str> = mounts.lines().filter(|l| l.contains(&directory)).collect();
+        assert!(leaked.is_empty(), "leaked mounts: {leaked:#?}");
         assert_eq!(
             processes_matching(&directory),
             Vec::<String>::new(),
@@ -220,18 +220,18 @@ pub fn config(directory: &Path, cgroup_root: &str) -> RuntimeConfig {
     RuntimeConfig {
         state_dir: directory.join("state"),
         cgroup_root: cgroup_root.to_string(),
-        shim_binary: std::env::current_exe().expect("own path"),
+        shim_binary: std::env::current_exe().expect("path of the test binary"),
         shim_args: vec!["shim".to_string()],
     }
 }
 
 /// Returns the processes whose command line contains `text`.
 fn processes_matching(text: &str) -> Vec<String> {
-    let own = std::process::id().to_string();
+    let own_pid = std::process::id().to_string();
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").expect("proc").flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name == own || !name.bytes().all(|b| b.is_ascii_digit()) {
+        if name == own_pid || !name.bytes().all(|b| b.is_ascii_digit()) {
             continue;
         }
         let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
@@ -243,7 +243,7 @@ fn processes_matching(text: &str) -> Vec<String> {
     found
 }
 
-fn make_layer(layer: &Path) {
+fn create_layer(layer: &Path) {
     let bin = layer.join("bin");
     std::fs::create_dir_all(&bin).expect("layer");
     for directory in ["etc", "tmp", "root", "srv"] {

@@ -426,8 +426,9 @@ async fn limits_are_set() {
     // The score cannot be lowered without `CAP_SYS_RESOURCE`.
     assert!(["-998", "0"].contains(&score.trim()), "{score}");
     // The process is in the container's cgroup in every hierarchy, including v2.
-    let own = std::fs::read_to_string(format!("/proc/{}/cgroup", started.pid)).expect("cgroup");
-    for line in own.lines() {
+    let process_cgroups =
+        std::fs::read_to_string(format!("/proc/{}/cgroup", started.pid)).expect("cgroup");
+    for line in process_cgroups.lines() {
         assert!(line.ends_with(&path), "{line}");
     }
     fixture.finish().await;

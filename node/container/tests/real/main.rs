@@ -26,7 +26,7 @@ fn main() -> ExitCode {
         Some("agent") => return adoption::agent(&args[2..]),
         _ => {}
     }
-    // SAFETY: plain system call.
+    // SAFETY: `geteuid` has no preconditions.
     if unsafe { libc::geteuid() } != 0 {
         trireme_skip::skip("running containers requires root");
         return ExitCode::SUCCESS;

@@ -21,7 +21,7 @@ async fn concurrent_starts_succeed() {
         let fixture = fixture.clone();
         let permits = permits.clone();
         tasks.push(tokio::spawn(async move {
-            let _permit = permits.acquire().await.expect("place");
+            let _permit = permits.acquire().await.expect("permit");
             let id = format!("p{number}");
             let spec = fixture.spec(&id, &format!("echo {number}; exit {}", number % 50));
             let (code, text) = fixture.run(&spec).await;

@@ -37,7 +37,7 @@ async fn limits_change_without_a_restart() {
         .create_and_start(&spec)
         .await
         .expect("start");
-    let (pod, own) = (sandbox.cgroup_parent.clone(), spec.cgroup_path());
+    let (pod, container_cgroup) = (sandbox.cgroup_parent.clone(), spec.cgroup_path());
     let read_limits = |path: &str| {
         (
             read_cgroup("memory", path, "memory.limit_in_bytes"),
@@ -50,26 +50,30 @@ async fn limits_change_without_a_restart() {
         let [memory, quota, shares] = numbers.map(|it| it.to_string());
         (memory, quota, shares)
     };
-    assert_eq!(read_limits(&own), expected(32, 1));
+    assert_eq!(read_limits(&container_cgroup), expected(32, 1));
     // Grow the pod first, because a container's limits must not exceed its pod's.
     let runtime = &fixture.runtime;
     runtime
         .resize_sandbox("grows", &limits(64, 2))
         .expect("grow the pod");
-    runtime.resize("grows", &limits(64, 2)).expect("more");
+    runtime
+        .resize("grows", &limits(64, 2))
+        .expect("grow the container");
     assert_eq!(
-        (read_limits(&pod), read_limits(&own)),
+        (read_limits(&pod), read_limits(&container_cgroup)),
         (expected(64, 2), expected(64, 2))
     );
     let class = format!("{}/pods/burstable", fixture.cgroup_root);
     // This includes the fixture's own pod, which has the kernel default of 1024 shares.
     assert_eq!(read_cgroup("cpu", &class, "cpu.shares"), "3072");
-    runtime.resize("grows", &limits(16, 1)).expect("less");
+    runtime
+        .resize("grows", &limits(16, 1))
+        .expect("shrink the container");
     runtime
         .resize_sandbox("grows", &limits(16, 1))
         .expect("shrink the pod");
     assert_eq!(
-        (read_limits(&pod), read_limits(&own)),
+        (read_limits(&pod), read_limits(&container_cgroup)),
         (expected(16, 1), expected(16, 1))
     );
     assert_eq!(read_cgroup("pids", &pod, "pids.max"), "50");
@@ -85,8 +89,11 @@ async fn limits_change_without_a_restart() {
         .expect("open");
     let status = next.status("grows").expect("status").expect("exists");
     assert_eq!(status.spec.limits, limits(16, 1));
-    let kept = next.sandbox_limits("grows").expect("read").expect("exists");
-    assert_eq!((kept.memory_bytes, kept.pids), (Some(16 * MIB), Some(50)));
+    let pod_limits = next.sandbox_limits("grows").expect("read").expect("exists");
+    assert_eq!(
+        (pod_limits.memory_bytes, pod_limits.pids),
+        (Some(16 * MIB), Some(50))
+    );
     fixture.finish().await;
 }
 
@@ -94,10 +101,10 @@ async fn resize_requires_running_container() {
     let fixture = Fixture::new().await;
     let (code, _) = fixture.run(&fixture.spec("brief", "true")).await;
     assert_eq!(code, 0);
-    let ended = fixture.runtime.resize("brief", &limits(64, 1));
+    let exited = fixture.runtime.resize("brief", &limits(64, 1));
     assert!(
-        matches!(ended, Err(ContainerError::NotRunning { .. })),
-        "{ended:?}"
+        matches!(exited, Err(ContainerError::NotRunning { .. })),
+        "{exited:?}"
     );
     let unknown = fixture.runtime.resize("nobody", &limits(64, 1));
     assert!(

@@ -96,9 +96,9 @@ async fn files_keep_their_owners() {
     let sandbox = sandbox(&fixture, FIRST_HOST_ID).await;
     let volume = fixture.directory.join("volume");
     std::fs::create_dir(&volume).expect("volume");
-    let own = volume.join("own");
-    std::fs::write(&own, "of user 1000\n").expect("file");
-    chown(&own, Some(1000), Some(1000)).expect("chown");
+    let user_file = volume.join("own");
+    std::fs::write(&user_file, "of user 1000\n").expect("file");
+    chown(&user_file, Some(1000), Some(1000)).expect("chown");
     let script = "stat -c %u:%g /volume/own /bin/busybox /volume/below /image /work; \
         echo x > /volume/new; echo x > /root/new; cat /volume/own";
     let mut spec = fixture.spec_in(&sandbox, "files", &["/bin/sh", "-c", script]);
@@ -187,11 +187,11 @@ async fn exec_joins_user_namespace() {
         .exec("main", &exec_spec)
         .await
         .expect("exec");
-    let mut seen = Vec::new();
+    let mut received = Vec::new();
     let mut stdout = exec.stdout.take().expect("stdout");
-    stdout.read_to_end(&mut seen).await.expect("read");
-    let seen = String::from_utf8_lossy(&seen).into_owned();
-    assert!(seen.contains("/dev/pts/"), "{seen:?}");
+    stdout.read_to_end(&mut received).await.expect("read");
+    let received = String::from_utf8_lossy(&received).into_owned();
+    assert!(received.contains("/dev/pts/"), "{received:?}");
     assert_eq!(exec.wait().await.expect("status").exit_code, 0);
     fixture.finish().await;
 }

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use super::pack::{Content, Entry, Files};
 use super::root::{Root, is_opaque, is_whiteout};
 
-/// Returns the files that the command changed. `below` is the rootfs before the command ran. Mount points in `mounted`
+/// Returns the files that the command changed. `lower` is the rootfs before the command ran. Mount points in `mounted`
 /// (relative to the rootfs) were created by the runtime and are excluded.
-pub(crate) fn changes(upper: &Path, below: &Root, mounted: &[PathBuf]) -> Result<Files, String> {
+pub(crate) fn changes(upper: &Path, lower: &Root, mounted: &[PathBuf]) -> Result<Files, String> {
     let mut reader = Reader {
-        below,
+        lower,
         mounted,
         files: Files::new(),
         links: BTreeMap::new(),
@@ -26,7 +26,7 @@ pub(crate) fn changes(upper: &Path, below: &Root, mounted: &[PathBuf]) -> Result
 }
 
 struct Reader<'a> {
-    below: &'a Root,
+    lower: &'a Root,
     mounted: &'a [PathBuf],
     files: Files,
     /// The first path of each hard-linked file, by device and inode. Only that entry carries the content.
@@ -40,9 +40,9 @@ impl Reader<'_> {
             return Ok(());
         };
         require_full_copy_up(host_path)?;
-        let below = self.below.lookup(path)?;
-        let below = below.filter(|found| found.metadata.is_dir());
-        let opaque = is_opaque(host_path)? && below.is_some();
+        let lower = self.lower.lookup(path)?;
+        let lower = lower.filter(|found| found.metadata.is_dir());
+        let opaque = is_opaque(host_path)? && lower.is_some();
         entry.content = Content::Directory { opaque };
         let before = self.files.len();
         let mut names: Vec<_> = fs::read_dir(host_path)?
@@ -55,19 +55,19 @@ impl Reader<'_> {
         let is_mount_point = |mounted: &PathBuf| mounted.starts_with(path);
         let has_mount_points = self.mounted.iter().any(is_mount_point);
         let is_empty = self.files.len() == before;
-        match below {
+        match lower {
             Some(found) => {
                 let old = Entry::of(&found.host_path, &found.metadata)?;
                 if has_mount_points && let Some(old) = &old {
                     // Creating a mount point changed the directory's mtime, so restore it.
                     entry.modified_s = old.modified_s;
                 }
-                let same = old.is_some_and(|old| {
+                let same_metadata = old.is_some_and(|old| {
                     (old.mode, old.uid, old.gid, &old.xattrs)
                         == (entry.mode, entry.uid, entry.gid, &entry.xattrs)
                 });
                 // OverlayFS copied up the directory, but nothing in it changed.
-                if is_empty && same && !opaque {
+                if is_empty && same_metadata && !opaque {
                     return Ok(());
                 }
             }
@@ -83,9 +83,9 @@ impl Reader<'_> {
         if metadata.is_dir() {
             return self.directory(host_path, path);
         }
-        let below = self.below.lookup(path)?;
+        let lower = self.lower.lookup(path)?;
         let is_mount_point = self.mounted.iter().any(|mounted| mounted == path);
-        if is_mount_point && below.is_none() && metadata.len() == 0 {
+        if is_mount_point && lower.is_none() && metadata.len() == 0 {
             return Ok(());
         }
         // Skip sockets, which belong to processes that have exited.
@@ -93,7 +93,7 @@ impl Reader<'_> {
             return Ok(());
         };
         if is_whiteout(&metadata) {
-            if below.is_none() {
+            if lower.is_none() {
                 return Ok(());
             }
             entry.content = Content::Whiteout;
@@ -165,8 +165,8 @@ mod tests {
             .expect("whiteout");
         }
         let mounted = ["proc", "etc/resolv.conf"].map(PathBuf::from);
-        let below = Root::image(vec![base]);
-        let files = changes(&upper, &below, &mounted).expect("changes");
+        let lower = Root::image(vec![base]);
+        let files = changes(&upper, &lower, &mounted).expect("changes");
         let seen: Vec<String> = files
             .iter()
             .map(|(path, entry)| {

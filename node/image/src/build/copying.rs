@@ -27,7 +27,7 @@ pub(crate) enum Owner {
 
 /// Accumulates the files of a new layer on top of an image.
 pub(crate) struct Copier<'a> {
-    pub onto: &'a Root,
+    pub base_rootfs: &'a Root,
     pub owner: Owner,
     pub mode: Option<u32>,
     pub files: Files,
@@ -57,7 +57,7 @@ const MAX_MATCHES: usize = 200_000;
 pub(crate) fn match_sources(
     source: &str,
     from: &Root,
-    ignored: &IgnoreRules,
+    ignore_rules: &IgnoreRules,
 ) -> Result<Vec<MatchedSource>, String> {
     let mut candidates = vec![PathBuf::new()];
     let is_pattern = pattern::has_wildcards(source);
@@ -68,7 +68,7 @@ pub(crate) fn match_sources(
                 .for_each(|candidate| candidate.push(part));
             continue;
         }
-        let wanted = pattern::name(part)?;
+        let expected_name = pattern::name(part)?;
         let mut next = Vec::new();
         for candidate in candidates {
             let directory = from.resolve(&candidate)?;
@@ -77,7 +77,7 @@ pub(crate) fn match_sources(
                 .map_err(|e| format!("/{}: {e}", candidate.display()))?;
             let matching = names
                 .iter()
-                .filter(|name| wanted.is_match(&name.to_string_lossy()));
+                .filter(|name| expected_name.is_match(&name.to_string_lossy()));
             next.extend(matching.map(|name| candidate.join(name)));
             if next.len() > MAX_MATCHES {
                 return Err(format!(
@@ -94,7 +94,7 @@ pub(crate) fn match_sources(
         let Some(found) = resolved.found else {
             continue;
         };
-        if is_excluded(&resolved.path, &found, ignored) {
+        if is_excluded(&resolved.path, &found, ignore_rules) {
             excluded = true;
             continue;
         }
@@ -116,22 +116,22 @@ pub(crate) fn match_sources(
 
 /// Returns true if `.dockerignore` excludes the path. A directory is kept if a `!` rule might re-include something in
 /// it.
-fn is_excluded(path: &Path, found: &FileInfo, ignored: &IgnoreRules) -> bool {
-    ignored.excludes(&path.to_string_lossy())
-        && !(found.metadata.is_dir() && ignored.has_exceptions())
+fn is_excluded(path: &Path, found: &FileInfo, ignore_rules: &IgnoreRules) -> bool {
+    ignore_rules.excludes(&path.to_string_lossy())
+        && !(found.metadata.is_dir() && ignore_rules.has_exceptions())
 }
 
 /// Suggests a name in the same directory that differs only in case, a common mistake on case-insensitive file systems.
 fn suggest_name(source: &str, from: &Root) -> String {
     let path = Path::new(source.trim_matches('/'));
     let directory = path.parent().unwrap_or(Path::new(""));
-    let wanted = path.file_name().unwrap_or_default().to_string_lossy();
+    let expected_name = path.file_name().unwrap_or_default().to_string_lossy();
     let names = from.resolve(directory).map(|it| from.list(&it.path));
     let names = names.ok().and_then(Result::ok).unwrap_or_default();
     let found = names
         .iter()
         .map(|name| name.to_string_lossy())
-        .find(|name| name.eq_ignore_ascii_case(&wanted));
+        .find(|name| name.eq_ignore_ascii_case(&expected_name));
     match found {
         Some(name) => format!("; did you mean {}?", directory.join(&*name).display()),
         None => String::new(),
@@ -139,16 +139,23 @@ fn suggest_name(source: &str, from: &Root) -> String {
 }
 
 impl Copier<'_> {
-    /// Resolves the destination. With `several` sources, it must be a directory and end with a slash.
-    pub fn target(&self, text: &str, working_dir: &str, several: bool) -> Result<Target, String> {
+    /// Resolves the destination. If `multiple_sources` is true, it must be a directory and end with a slash.
+    pub fn target(
+        &self,
+        text: &str,
+        working_dir: &str,
+        multiple_sources: bool,
+    ) -> Result<Target, String> {
         let has_directory_suffix =
             text.ends_with('/') || matches!(text, "." | "..") || text.ends_with("/.");
-        if several && !has_directory_suffix {
+        if multiple_sources && !has_directory_suffix {
             return Err(format!(
                 "with multiple sources, the destination {text} must be a directory that ends with a slash: {text}/"
             ));
         }
-        let resolved = self.onto.resolve(&Path::new(working_dir).join(text))?;
+        let resolved = self
+            .base_rootfs
+            .resolve(&Path::new(working_dir).join(text))?;
         let found = resolved.found.map(|found| found.metadata.is_dir());
         if has_directory_suffix && found == Some(false) {
             return Err(format!("{text} is a file in the image, not a directory"));
@@ -164,12 +171,12 @@ impl Copier<'_> {
         &mut self,
         matched: &MatchedSource,
         from: &Root,
-        ignored: &IgnoreRules,
+        ignore_rules: &IgnoreRules,
         target: &Target,
     ) -> Result<(), String> {
         if matched.found.metadata.is_dir() {
             self.create_directories(&target.path)?;
-            return self.directory(from, &matched.path, ignored, &target.path);
+            return self.directory(from, &matched.path, ignore_rules, &target.path);
         }
         let path = match target.is_directory {
             true => target.path.join(&matched.name),
@@ -179,7 +186,7 @@ impl Copier<'_> {
     }
 
     /// Copies the contents of an extracted archive to the destination.
-    pub fn unpacked(&mut self, archive: &Root, target: &Target) -> Result<(), String> {
+    pub fn copy_extracted(&mut self, archive: &Root, target: &Target) -> Result<(), String> {
         self.create_directories(&target.path)?;
         self.directory(
             archive,
@@ -207,7 +214,7 @@ impl Copier<'_> {
         &mut self,
         from: &Root,
         source: &Path,
-        ignored: &IgnoreRules,
+        ignore_rules: &IgnoreRules,
         target: &Path,
     ) -> Result<(), String> {
         let message = |e: io::Error| format!("/{}: {e}", source.display());
@@ -216,7 +223,7 @@ impl Copier<'_> {
             let Some(found) = from.lookup(&path).map_err(message)? else {
                 continue;
             };
-            if is_excluded(&path, &found, ignored) {
+            if is_excluded(&path, &found, ignore_rules) {
                 continue;
             }
             let destination = target.join(&name);
@@ -227,7 +234,7 @@ impl Copier<'_> {
                 }
                 continue;
             }
-            let resolved = self.onto.resolve(&destination)?;
+            let resolved = self.base_rootfs.resolve(&destination)?;
             match &resolved.found {
                 Some(existing) if !existing.metadata.is_dir() => {
                     return Err(format!(
@@ -240,10 +247,10 @@ impl Copier<'_> {
                     self.create_directories(&resolved.path)?
                 }
                 // An excluded directory is only created if a file in it is re-included.
-                _ if ignored.excludes(&path.to_string_lossy()) => {}
+                _ if ignore_rules.excludes(&path.to_string_lossy()) => {}
                 _ => self.file(&found, &destination)?,
             }
-            self.directory(from, &path, ignored, &resolved.path)?;
+            self.directory(from, &path, ignore_rules, &resolved.path)?;
         }
         Ok(())
     }
@@ -265,7 +272,7 @@ impl Copier<'_> {
         if path.as_os_str().is_empty() {
             return Err("cannot replace the root directory with a file".to_owned());
         }
-        let existing = self.onto.lookup(&path);
+        let existing = self.base_rootfs.lookup(&path);
         let existing = existing.map_err(|e| format!("/{}: {e}", path.display()))?;
         let was_directory = existing.is_some_and(|found| found.metadata.is_dir())
             || self.files.get(&path).is_some_and(Entry::is_directory);
@@ -298,7 +305,7 @@ impl Copier<'_> {
                 break;
             }
             let message = |e: io::Error| format!("/{}: {e}", directory.display());
-            let found = self.onto.lookup(directory).map_err(message)?;
+            let found = self.base_rootfs.lookup(directory).map_err(message)?;
             let entry = match found.filter(|found| found.metadata.is_dir()) {
                 Some(found) => Entry::of(&found.host_path, &found.metadata).map_err(message)?,
                 None => None,
@@ -383,22 +390,22 @@ mod tests {
         }
     }
 
-    fn copy(sources: &[&str], target: &str, ignored: &str) -> Result<Vec<String>, String> {
-        let stand = fixture();
-        let ignored = IgnoreRules::parse(ignored.as_bytes()).expect("patterns");
+    fn copy(sources: &[&str], target: &str, ignore_rules: &str) -> Result<Vec<String>, String> {
+        let fixture_dirs = fixture();
+        let ignore_rules = IgnoreRules::parse(ignore_rules.as_bytes()).expect("patterns");
         let mut copier = Copier {
-            onto: &stand.image,
+            base_rootfs: &fixture_dirs.image,
             owner: Owner::Set { uid: 0, gid: 0 },
             mode: None,
             files: Files::new(),
         };
         let mut matched = Vec::new();
         for source in sources {
-            matched.extend(match_sources(source, &stand.context, &ignored)?);
+            matched.extend(match_sources(source, &fixture_dirs.context, &ignore_rules)?);
         }
         let target = copier.target(target, "/app", matched.len() > 1)?;
         for one in &matched {
-            copier.copy(one, &stand.context, &ignored, &target)?;
+            copier.copy(one, &fixture_dirs.context, &ignore_rules, &target)?;
         }
         let files = copier
             .files

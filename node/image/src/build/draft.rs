@@ -156,9 +156,9 @@ impl Draft {
                 for (name, value) in pairs {
                     let value = expand(value)?;
                     let mut list = self.list("Env");
-                    let begin = format!("{name}=");
-                    let entry = format!("{begin}{value}");
-                    match list.iter_mut().find(|it| it.starts_with(&begin)) {
+                    let prefix = format!("{name}=");
+                    let entry = format!("{prefix}{value}");
+                    match list.iter_mut().find(|it| it.starts_with(&prefix)) {
                         Some(old) => *old = entry,
                         None => list.push(entry),
                     }
@@ -350,7 +350,7 @@ mod tests {
              \"-c\"]",
         );
         assert_eq!(
-            built.expect("right")["config"],
+            built.expect("valid Dockerfile")["config"],
             json!({
                 "Env": ["PATH=/bin", "A=2", "B=1 /bin"],
                 "Labels": {"who": "me", "why": "a b"},
@@ -363,7 +363,7 @@ mod tests {
                 "Shell": ["/bin/bash", "-c"],
             })
         );
-        let built = configured("{}", "CMD a $B\nENTRYPOINT b").expect("right");
+        let built = configured("{}", "CMD a $B\nENTRYPOINT b").expect("valid Dockerfile");
         assert_eq!(
             built["config"],
             json!({"Cmd": ["/bin/sh", "-c", "a $B"], "Entrypoint": ["/bin/sh", "-c", "b"]})
@@ -386,6 +386,10 @@ mod tests {
             assert!(error.contains(words), "{error}");
         }
         let onbuild = configured(r#"{"config":{"OnBuild":["RUN x"]}}"#, "USER a");
-        assert!(onbuild.expect_err("taken").contains("ONBUILD"));
+        assert!(
+            onbuild
+                .expect_err("ONBUILD must be rejected")
+                .contains("ONBUILD")
+        );
     }
 }

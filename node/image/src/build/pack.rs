@@ -83,23 +83,23 @@ impl Entry {
             Err(e) if e.kind() == io::ErrorKind::Unsupported => Vec::new(),
             Err(e) => return Err(e),
         };
-        let mut extended = Vec::new();
+        let mut xattrs = Vec::new();
         for name in names {
             let Some(text) = name.to_str() else { continue };
             if (text.starts_with("user.") || text == "security.capability")
                 && let Some(value) = xattr::get(host_path, &name)?
             {
-                extended.push((text.to_owned(), value));
+                xattrs.push((text.to_owned(), value));
             }
         }
-        extended.sort();
+        xattrs.sort();
         Ok(Some(Entry {
             content,
             mode: metadata.mode() & 0o7777,
             uid: metadata.uid(),
             gid: metadata.gid(),
             modified_s: u64::try_from(metadata.mtime()).unwrap_or(0),
-            xattrs: extended,
+            xattrs,
         }))
     }
 
@@ -122,7 +122,7 @@ impl Entry {
 
 /// The digests of a packed layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Packed {
+pub(crate) struct LayerDigests {
     /// Digest of the uncompressed tar archive.
     pub diff_id: String,
     /// Digest of the compressed blob.
@@ -131,7 +131,7 @@ pub(crate) struct Packed {
 
 /// Returns a digest of the files that ignores modification times, so that two checkouts of the same source match.
 pub(crate) fn digest_of(files: &Files) -> io::Result<String> {
-    let mut all = Hashing::new(io::sink());
+    let mut hasher = Hashing::new(io::sink());
     for (path, entry) in files {
         let content = match &entry.content {
             Content::File { host_path, .. } => {
@@ -146,16 +146,20 @@ pub(crate) fn digest_of(files: &Files) -> io::Result<String> {
             mode,
             uid,
             gid,
-            xattrs: extended,
+            xattrs,
             ..
         } = entry;
-        writeln!(all, "{path:?} {content} {mode:o} {uid} {gid} {extended:?}")?;
+        writeln!(hasher, "{path:?} {content} {mode:o} {uid} {gid} {xattrs:?}")?;
     }
-    Ok(all.digest())
+    Ok(hasher.digest())
 }
 
 /// Writes the layer to `target` as a gzipped tar archive. Modification times are clamped to `max_mtime`, if set.
-pub(crate) fn pack(files: &Files, target: &Path, max_mtime: Option<u64>) -> io::Result<Packed> {
+pub(crate) fn pack(
+    files: &Files,
+    target: &Path,
+    max_mtime: Option<u64>,
+) -> io::Result<LayerDigests> {
     let file = Hashing::new(BufWriter::new(File::create(target)?));
     let packed = GzEncoder::new(file, Compression::new(GZIP_LEVEL));
     let mut archive = tar::Builder::new(Hashing::new(packed));
@@ -166,7 +170,7 @@ pub(crate) fn pack(files: &Files, target: &Path, max_mtime: Option<u64>) -> io::
     let (packed, diff_id) = archive.into_inner()?.finish();
     let (mut file, digest) = packed.finish()?.finish();
     file.flush()?;
-    Ok(Packed { diff_id, digest })
+    Ok(LayerDigests { diff_id, digest })
 }
 
 fn append<W: Write>(
@@ -232,7 +236,7 @@ fn append<W: Write>(
         Content::File { host_path, size } => {
             header.set_entry_type(EntryType::Regular);
             header.set_size(*size);
-            // The tar header declares exactly this size.
+            // Read at most `size` bytes, because the tar header has already declared that size.
             let mut content = Hashing::new(File::open(host_path)?.take(*size));
             archive.append_data(&mut header, path, &mut content)?;
             match content.bytes == *size {
@@ -325,7 +329,7 @@ mod tests {
             .keys()
             .map(|path| {
                 let host_path = root.join(path);
-                let metadata = fs::symlink_metadata(&host_path).expect("there");
+                let metadata = fs::symlink_metadata(&host_path).expect("file should exist");
                 let entry = Entry::of(&host_path, &metadata).expect("read");
                 (path.clone(), entry.expect("not a socket"))
             })

@@ -29,7 +29,7 @@ pub(crate) struct FileInfo {
 
 /// The result of resolving a path's symlinks.
 #[derive(Debug)]
-pub(crate) struct Resolved {
+pub(crate) struct ResolvedPath {
     /// Path relative to the root, without symlinks.
     pub path: PathBuf,
     pub found: Option<FileInfo>,
@@ -40,10 +40,10 @@ enum LayerLookup {
     Present {
         found: FileInfo,
         /// True if this layer hides the path in all lower layers.
-        last: bool,
+        hides_lower_layers: bool,
     },
     Absent {
-        last: bool,
+        hides_lower_layers: bool,
     },
 }
 
@@ -68,16 +68,22 @@ impl Root {
         let mut last = is_opaque(&host_path)?;
         for part in path.components() {
             if !metadata.is_dir() {
-                return Ok(LayerLookup::Absent { last: true });
+                return Ok(LayerLookup::Absent {
+                    hides_lower_layers: true,
+                });
             }
             host_path.push(part);
             metadata = match fs::symlink_metadata(&host_path) {
                 Ok(metadata) if is_whiteout(&metadata) => {
-                    return Ok(LayerLookup::Absent { last: true });
+                    return Ok(LayerLookup::Absent {
+                        hides_lower_layers: true,
+                    });
                 }
                 Ok(metadata) => metadata,
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                    return Ok(LayerLookup::Absent { last });
+                    return Ok(LayerLookup::Absent {
+                        hides_lower_layers: last,
+                    });
                 }
                 Err(e) => return Err(e),
             };
@@ -88,7 +94,7 @@ impl Root {
                 host_path,
                 metadata,
             },
-            last,
+            hides_lower_layers: last,
         })
     }
 
@@ -97,8 +103,12 @@ impl Root {
         for layer in self.layers.iter().rev() {
             match Self::lookup_in_layer(layer, path)? {
                 LayerLookup::Present { found, .. } => return Ok(Some(found)),
-                LayerLookup::Absent { last: true } => return Ok(None),
-                LayerLookup::Absent { last: false } => {}
+                LayerLookup::Absent {
+                    hides_lower_layers: true,
+                } => return Ok(None),
+                LayerLookup::Absent {
+                    hides_lower_layers: false,
+                } => {}
             }
         }
         Ok(None)
@@ -109,7 +119,10 @@ impl Root {
         let mut names: BTreeMap<OsString, bool> = BTreeMap::new();
         for layer in self.layers.iter().rev() {
             let last = match Self::lookup_in_layer(layer, path)? {
-                LayerLookup::Present { found, last } if found.metadata.is_dir() => {
+                LayerLookup::Present {
+                    found,
+                    hides_lower_layers: last,
+                } if found.metadata.is_dir() => {
                     for entry in fs::read_dir(&found.host_path)? {
                         let entry = entry?;
                         if let Entry::Vacant(host_path) = names.entry(entry.file_name()) {
@@ -119,7 +132,9 @@ impl Root {
                     last
                 }
                 LayerLookup::Present { .. } => true,
-                LayerLookup::Absent { last } => last,
+                LayerLookup::Absent {
+                    hides_lower_layers: last,
+                } => last,
             };
             if last {
                 break;
@@ -131,12 +146,12 @@ impl Root {
 
     /// Resolves all symlinks, including the last component. Missing components are treated as directories that will be
     /// created.
-    pub fn resolve(&self, path: &Path) -> Result<Resolved, String> {
+    pub fn resolve(&self, path: &Path) -> Result<ResolvedPath, String> {
         let io_error = |e: io::Error| format!("/{}: {e}", path.display());
-        let escape_error = |what: &Path| {
+        let escape_error = |escaping_path: &Path| {
             format!(
                 "{} is outside the build context; move the file into the context directory",
-                what.display()
+                escaping_path.display()
             )
         };
         let mut pending: VecDeque<OsString> = parts(path);
@@ -183,7 +198,7 @@ impl Root {
                 _ => current = next,
             }
         }
-        Ok(Resolved {
+        Ok(ResolvedPath {
             path: current,
             found,
         })

@@ -91,7 +91,7 @@ impl StageBuilder {
     }
 
     /// Returns the diff IDs of the layers so far.
-    fn parent(&self) -> Vec<String> {
+    fn parent_diff_ids(&self) -> Vec<String> {
         self.draft
             .layers
             .iter()
@@ -110,8 +110,8 @@ impl StageBuilder {
         }
         let path = clean(&Path::new(self.draft.working_dir()).join(text));
         self.draft.set_working_dir(&path.to_string_lossy());
-        let onto = builder.root_of(&self.draft);
-        match onto.resolve(&path)?.found {
+        let base_rootfs = builder.root_of(&self.draft);
+        match base_rootfs.resolve(&path)?.found {
             Some(found) if found.metadata.is_dir() => {
                 self.draft.record(instruction_text, None);
                 return Ok(false);
@@ -120,10 +120,16 @@ impl StageBuilder {
             None => {}
         }
         let user = self.user(builder)?;
-        let key = Key::of(&("directory", &path, user.uid, user.gid, self.parent()));
-        let make = move || {
+        let key = Key::of(&(
+            "directory",
+            &path,
+            user.uid,
+            user.gid,
+            self.parent_diff_ids(),
+        ));
+        let collect_files = move || {
             let mut copier = Copier {
-                onto: &onto,
+                base_rootfs: &base_rootfs,
                 owner: Owner::Set {
                     uid: user.uid,
                     gid: user.gid,
@@ -131,11 +137,12 @@ impl StageBuilder {
                 mode: None,
                 files: Files::new(),
             };
-            let made = onto.resolve(&path)?.path;
-            copier.create_directories(&made)?;
+            let resolved_path = base_rootfs.resolve(&path)?.path;
+            copier.create_directories(&resolved_path)?;
             Ok(copier.files)
         };
-        self.layer(builder, key, instruction_text, make).await
+        self.layer(builder, key, instruction_text, collect_files)
+            .await
     }
 
     async fn run(
@@ -155,9 +162,9 @@ impl StageBuilder {
             &cwd,
             (user.uid, user.gid, &user.supplemental_gids),
             builder.source_date_epoch,
-            self.parent(),
+            self.parent_diff_ids(),
         ));
-        if let Some(found) = self.find(builder, &key) {
+        if let Some(found) = self.find_cached(builder, &key) {
             self.draft.record(instruction_text, found);
             return Ok(true);
         }
@@ -199,8 +206,8 @@ impl StageBuilder {
                 result.exit_code
             ));
         }
-        let below = builder.root_of(&self.draft);
-        let read = move || super::changes::changes(&result.changes, &below, &result.mounted);
+        let lower = builder.root_of(&self.draft);
+        let read = move || super::changes::changes(&result.changes, &lower, &result.mounted);
         self.layer(builder, key, instruction_text, read)
             .await
             .map(|_| false)
@@ -219,8 +226,8 @@ impl StageBuilder {
             Some(text) => Some(self.owner(builder, &expand(text)?)?),
             None => None,
         };
-        let (from, ignored, kept) = match &copying.from {
-            None => (builder.context.clone(), builder.ignored.clone(), false),
+        let (from, ignored, preserve_owner) = match &copying.from {
+            None => (builder.context.clone(), builder.ignore_rules.clone(), false),
             Some(name) => {
                 let name = expand(name)?;
                 let other = builder
@@ -256,9 +263,9 @@ impl StageBuilder {
         let job = CopyJob {
             store: builder.store.inner.clone(),
             from,
-            ignored,
-            onto: builder.root_of(&self.draft),
-            owner: match (owner, kept) {
+            ignore_rules: ignored,
+            base_rootfs: builder.root_of(&self.draft),
+            owner: match (owner, preserve_owner) {
                 (Some(owner), _) => owner,
                 (None, true) => Owner::Preserve,
                 (None, false) => Owner::Set { uid: 0, gid: 0 },
@@ -278,7 +285,12 @@ impl StageBuilder {
             Ok((files, digest, scratch))
         })
         .await?;
-        let key = Key::of(&("copy", &digest, builder.source_date_epoch, self.parent()));
+        let key = Key::of(&(
+            "copy",
+            &digest,
+            builder.source_date_epoch,
+            self.parent_diff_ids(),
+        ));
         let read = digest.clone();
         let files = move || match pack::digest_of(&files) {
             Ok(now) if now == read => Ok(files),
@@ -287,7 +299,7 @@ impl StageBuilder {
             }
         };
         let layered = self.layer(builder, key, instruction_text, files).await;
-        // The extracted archives had to exist until the layer was written.
+        // Keep the extracted archives until here, because writing the layer reads their files.
         drop(scratch);
         layered
     }
@@ -303,7 +315,7 @@ impl StageBuilder {
         Ok(Owner::Set { uid: user.uid, gid })
     }
 
-    fn find(&self, builder: &Builder<'_>, key: &Key) -> Option<Option<Layer>> {
+    fn find_cached(&self, builder: &Builder<'_>, key: &Key) -> Option<Option<Layer>> {
         let allowed = !builder.options.no_cache;
         allowed
             .then(|| cache::find(&builder.store.inner, key))
@@ -318,7 +330,7 @@ impl StageBuilder {
         instruction_text: &str,
         files: impl FnOnce() -> Result<Files, String> + Send + 'static,
     ) -> Result<bool, String> {
-        if let Some(found) = self.find(builder, &key) {
+        if let Some(found) = self.find_cached(builder, &key) {
             self.draft.record(instruction_text, found);
             return Ok(true);
         }
@@ -345,7 +357,7 @@ fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<L
     let layer = pack::pack(files, &packed, max_mtime)
         .map_err(|e| format!("failed to write the layer: {e}"))?;
     let lock = store.layers.lock_for(&layer.diff_id);
-    let _held = lock.blocking_lock();
+    let _guard = lock.blocking_lock();
     let to_message = |e: crate::ImageError| e.to_string();
     if store.layers.size_bytes(&layer.diff_id).is_none() {
         let file =
@@ -376,8 +388,8 @@ fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<L
 struct CopyJob {
     store: Arc<Inner>,
     from: Root,
-    ignored: Arc<IgnoreRules>,
-    onto: Root,
+    ignore_rules: Arc<IgnoreRules>,
+    base_rootfs: Root,
     owner: Owner,
     /// Owner of files extracted from archives.
     unpacked_owner: Owner,
@@ -407,29 +419,33 @@ impl CopyJob {
         for source in self.sources {
             match source {
                 Source::Path(path) => {
-                    matched.extend(copying::match_sources(&path, &self.from, &self.ignored)?);
+                    matched.extend(copying::match_sources(
+                        &path,
+                        &self.from,
+                        &self.ignore_rules,
+                    )?);
                 }
                 Source::Text { name, content, .. } => texts.push((name, content)),
             }
         }
         let mut copier = Copier {
-            onto: &self.onto,
+            base_rootfs: &self.base_rootfs,
             owner: self.owner,
             mode: self.mode,
             files: Files::new(),
         };
-        let several = matched.len() + texts.len() > 1;
-        let target = copier.target(&self.target, &self.working_dir, several)?;
+        let multiple_sources = matched.len() + texts.len() > 1;
+        let target = copier.target(&self.target, &self.working_dir, multiple_sources)?;
         let mut scratch = Scratch(Vec::new());
-        for one in &matched {
-            let host_path = &one.found.host_path;
-            let is_archive = self.unpacks && one.found.metadata.is_file() && {
+        for matched_source in &matched {
+            let host_path = &matched_source.found.host_path;
+            let is_archive = self.unpacks && matched_source.found.metadata.is_file() && {
                 let to_message = |e: std::io::Error| format!("{}: {e}", host_path.display());
                 copying::reject_unsupported_compression(host_path)?;
                 copying::is_archive(host_path).map_err(to_message)?
             };
             if !is_archive {
-                copier.copy(one, &self.from, &self.ignored, &target)?;
+                copier.copy(matched_source, &self.from, &self.ignore_rules, &target)?;
                 continue;
             }
             let directory = self.store.layers.temporary("added");
@@ -439,10 +455,10 @@ impl CopyJob {
                 .and_then(|()| std::fs::File::open(host_path))
                 .and_then(crate::layer::decompress)
                 .map_err(|e| format!("{}: {e}", host_path.display()))?;
-            let name = one.name.to_string_lossy();
+            let name = matched_source.name.to_string_lossy();
             crate::unpack::unpack(packed, &directory, &name).map_err(to_message)?;
             copier.owner = self.unpacked_owner;
-            copier.unpacked(&Root::image(vec![directory]), &target)?;
+            copier.copy_extracted(&Root::image(vec![directory]), &target)?;
             copier.owner = self.owner;
         }
         for (name, text) in texts {

@@ -145,7 +145,7 @@ fn unknown_instruction_message(keyword: &str) -> String {
 
 /// Returns the Damerau-Levenshtein distance, in which a transposition of adjacent letters counts as one edit.
 fn edit_distance(left: &str, right: &str) -> usize {
-    // Anything longer is not a typo of a keyword.
+    // Only this many letters are compared. A longer word cannot be a typo of a keyword.
     const MAX_LETTERS: usize = 20;
     let left: Vec<char> = left.chars().take(MAX_LETTERS).collect();
     let right: Vec<char> = right.chars().collect();
@@ -169,10 +169,10 @@ fn edit_distance(left: &str, right: &str) -> usize {
 
 fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
     let rest = line.rest.as_str();
-    let one = |what: &str| -> Result<String, String> {
+    let one = |description: &str| -> Result<String, String> {
         match words::split(rest, escape).as_slice() {
             [word] => Ok(word.clone()),
-            _ => Err(format!("expected exactly one {what}, got {rest:?}")),
+            _ => Err(format!("expected exactly one {description}, got {rest:?}")),
         }
     };
     Ok(match line.keyword.as_str() {
@@ -227,9 +227,9 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
 }
 
 fn variable(name: &str) -> Result<String, String> {
-    let begins = name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_');
+    let valid_start = name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_');
     // Docker allows dots and dashes, which some applications use in their settings.
-    match begins
+    match valid_start
         && name
             .chars()
             .all(|it| it.is_ascii_alphanumeric() || "_.-".contains(it))

@@ -36,14 +36,14 @@ pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileE
         if is_skipped(first) {
             continue;
         }
-        let mut whole = String::new();
+        let mut joined = String::new();
         let mut next = Some(first.trim_start());
         // Comments and empty lines inside a continued instruction do not end it.
         while let Some(line) = next {
             match continued(line, escape) {
-                Some(part) => whole.push_str(part),
+                Some(part) => joined.push_str(part),
                 None => {
-                    whole.push_str(line);
+                    joined.push_str(line);
                     break;
                 }
             }
@@ -53,9 +53,11 @@ pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileE
                 .find(|line| !is_skipped(line));
         }
         // Text copied from slides or word processors often contains non-breaking spaces.
-        let whole = whole.replace('\u{a0}', " ");
-        let whole = whole.trim();
-        let (keyword, rest) = whole.split_once(char::is_whitespace).unwrap_or((whole, ""));
+        let joined = joined.replace('\u{a0}', " ");
+        let joined = joined.trim();
+        let (keyword, rest) = joined
+            .split_once(char::is_whitespace)
+            .unwrap_or((joined, ""));
         let keyword = keyword.to_uppercase();
         let rest = rest.trim_start().to_owned();
         let mut heredocs = Vec::new();

@@ -88,19 +88,19 @@ fn expression(pattern: &str, any: &str) -> Result<String, String> {
 pub(super) fn strip(
     value: &str,
     pattern: &str,
-    beginning: bool,
+    is_prefix: bool,
     longest: bool,
 ) -> Result<String, String> {
     let part = expression(pattern, ".")?;
     // Use one search instead of trying every split position. `(?U)` makes wildcards non-greedy.
-    let search = match (beginning, longest) {
+    let search = match (is_prefix, longest) {
         (true, true) => format!("^({part})"),
         (true, false) => format!("(?U)^({part})"),
         (false, true) => format!("({part})$"),
         (false, false) => format!("^.*({part})$"),
     };
     let found = compile(&search, pattern)?.captures(value);
-    Ok(match (found.and_then(|it| it.get(1)), beginning) {
+    Ok(match (found.and_then(|it| it.get(1)), is_prefix) {
         (Some(found), true) => value[found.end()..].to_owned(),
         (Some(found), false) => value[..found.start()].to_owned(),
         (None, _) => value.to_owned(),

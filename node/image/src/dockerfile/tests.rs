@@ -30,11 +30,11 @@ CMD ["./hello.sh"]
 
 #[test]
 fn parses_regardless_of_encoding_and_line_endings() {
-    let whole = parse(SAMPLE.as_bytes()).expect("the Dockerfile should parse");
-    assert_eq!(whole.instructions.len(), 5);
-    assert_eq!(whole.instructions[4].line, 8);
+    let reference = parse(SAMPLE.as_bytes()).expect("the Dockerfile should parse");
+    assert_eq!(reference.instructions.len(), 5);
+    assert_eq!(reference.instructions[4].line, 8);
     assert_eq!(
-        whole.instructions[4].kind,
+        reference.instructions[4].kind,
         InstructionKind::Cmd(Command::Exec(list(&["./hello.sh"])))
     );
     let windows = SAMPLE.replace('\n', "\r\n");
@@ -58,7 +58,7 @@ fn parses_regardless_of_encoding_and_line_endings() {
         marked(b"# gr\xfc\xdfe\n", SAMPLE.as_bytes()),
     ] {
         let read = parse(&bytes).expect("the Dockerfile should parse");
-        let pairs = read.instructions.iter().zip(&whole.instructions);
+        let pairs = read.instructions.iter().zip(&reference.instructions);
         for (read, expected) in pairs {
             assert_eq!(
                 read.kind,
@@ -155,12 +155,17 @@ fn errors_report_line_and_fix() {
             "{text:?}: {at}: {message}"
         );
     }
-    let latin = parse(b"FROM a\nENV NAME=J\xfcrgen\n").expect_err("taken");
+    let latin = parse(b"FROM a\nENV NAME=J\xfcrgen\n").expect_err("parsing should fail");
     assert!(
         latin.line == 2 && latin.message.contains("UTF-8"),
         "{latin:?}"
     );
-    assert_eq!(parse(b"FROM a\nRUN \0\n").expect_err("taken").line, 2);
+    assert_eq!(
+        parse(b"FROM a\nRUN \0\n")
+            .expect_err("parsing should fail")
+            .line,
+        2
+    );
 }
 
 #[test]

@@ -45,7 +45,7 @@ pub(crate) fn expand(
 ) -> Result<String, String> {
     let characters: Vec<char> = word.chars().collect();
     let mut reader = Reader::new(&characters, escape, value);
-    reader.until(None)
+    reader.read_until(None)
 }
 
 /// Expands variables in the text of a heredoc, where quotes have no special meaning.
@@ -62,7 +62,7 @@ pub(crate) fn expand_text(
             ('$', _) => out.push_str(&reader.variable()?),
             (it, Some(escaped)) if it == escape && (escaped == '$' || escaped == escape) => {
                 out.push(escaped);
-                reader.at += 1;
+                reader.position += 1;
             }
             (other, _) => out.push(other),
         }
@@ -72,7 +72,7 @@ pub(crate) fn expand_text(
 
 struct Reader<'a> {
     characters: &'a [char],
-    at: usize,
+    position: usize,
     escape: char,
     value: &'a dyn Fn(&str) -> Option<String>,
     depth: usize,
@@ -87,7 +87,7 @@ impl<'a> Reader<'a> {
     ) -> Self {
         Reader {
             characters,
-            at: 0,
+            position: 0,
             escape,
             value,
             depth: 0,
@@ -96,17 +96,17 @@ impl<'a> Reader<'a> {
     }
 
     fn peek(&self) -> Option<char> {
-        self.characters.get(self.at).copied()
+        self.characters.get(self.position).copied()
     }
 
     fn next(&mut self) -> Option<char> {
         let character = self.peek()?;
-        self.at += 1;
+        self.position += 1;
         Some(character)
     }
 
     /// Reads up to and including the unquoted character `end`, or to the end of the word if `end` is `None`.
-    fn until(&mut self, end: Option<char>) -> Result<String, String> {
+    fn read_until(&mut self, end: Option<char>) -> Result<String, String> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err(format!(
@@ -148,7 +148,7 @@ impl<'a> Reader<'a> {
                 Some(character) if character == self.escape => match self.peek() {
                     Some(escaped) if escaped == '"' || escaped == '$' || escaped == self.escape => {
                         text.push(escaped);
-                        self.at += 1;
+                        self.position += 1;
                     }
                     _ => text.push(character),
                 },
@@ -159,13 +159,13 @@ impl<'a> Reader<'a> {
     }
 
     fn name(&mut self) -> String {
-        let begin = self.at;
+        let begin = self.position;
         while self.peek().is_some_and(|it| {
-            it == '_' || it.is_ascii_alphabetic() || (it.is_ascii_digit() && self.at > begin)
+            it == '_' || it.is_ascii_alphabetic() || (it.is_ascii_digit() && self.position > begin)
         }) {
-            self.at += 1;
+            self.position += 1;
         }
-        self.characters[begin..self.at].iter().collect()
+        self.characters[begin..self.position].iter().collect()
     }
 
     fn lookup(&mut self, name: &str) -> Result<Option<String>, String> {
@@ -193,7 +193,7 @@ impl<'a> Reader<'a> {
                 false => self.lookup(&name)?.unwrap_or_default(),
             });
         }
-        self.at += 1;
+        self.position += 1;
         let name = self.name();
         if name.is_empty() {
             return Err("expected a variable name after ${".to_owned());
@@ -201,7 +201,7 @@ impl<'a> Reader<'a> {
         let value = self.lookup(&name)?;
         let colon = self.peek() == Some(':');
         if colon {
-            self.at += 1;
+            self.position += 1;
         }
         // With a colon, an empty value is treated as unset.
         let set = value.clone().filter(|value| !colon || !value.is_empty());
@@ -209,15 +209,15 @@ impl<'a> Reader<'a> {
         match self.next() {
             Some('}') if !colon => Ok(value),
             Some('-') => {
-                let other = self.until(Some('}'))?;
+                let other = self.read_until(Some('}'))?;
                 Ok(set.unwrap_or(other))
             }
             Some('+') => {
-                let other = self.until(Some('}'))?;
+                let other = self.read_until(Some('}'))?;
                 Ok(set.map(|_| other).unwrap_or_default())
             }
             Some('?') => {
-                let message = self.until(Some('}'))?;
+                let message = self.read_until(Some('}'))?;
                 set.ok_or_else(|| match message.is_empty() {
                     true => format!("{name} is not set"),
                     false => format!("{name}: {message}"),
@@ -226,15 +226,15 @@ impl<'a> Reader<'a> {
             Some(side @ ('#' | '%')) if !colon => {
                 let longest = self.peek() == Some(side);
                 if longest {
-                    self.at += 1;
+                    self.position += 1;
                 }
-                let cut = self.until(Some('}'))?;
+                let cut = self.read_until(Some('}'))?;
                 pattern::strip(&value, &cut, side == '#', longest)
             }
             Some('/') if !colon => {
                 let all = self.peek() == Some('/');
                 if all {
-                    self.at += 1;
+                    self.position += 1;
                 }
                 let (old, new) = self.replacement()?;
                 pattern::replace(&value, &old, &new, all, |bytes| self.count_expansion(bytes))
@@ -248,15 +248,15 @@ impl<'a> Reader<'a> {
 
     /// Parses `old/new}`. Without a slash, `new` is empty.
     fn replacement(&mut self) -> Result<(String, String), String> {
-        let rest = &self.characters[self.at..];
+        let rest = &self.characters[self.position..];
         let slash = rest.iter().position(|it| *it == '/');
         let end = rest.iter().position(|it| *it == '}');
         match (slash, end) {
             (Some(slash), Some(end)) if slash < end => {
-                let old = self.until(Some('/'))?;
-                Ok((old, self.until(Some('}'))?))
+                let old = self.read_until(Some('/'))?;
+                Ok((old, self.read_until(Some('}'))?))
             }
-            _ => Ok((self.until(Some('}'))?, String::new())),
+            _ => Ok((self.read_until(Some('}'))?, String::new())),
         }
     }
 }

@@ -288,7 +288,7 @@ fn nothing_is_written_outside() {
     let error = Layer::new()
         .entry(EntryType::Regular, "../x", "", b"")
         .unpack(tempfile::tempdir().expect("directory").path())
-        .expect_err("accepted");
+        .expect_err("unpacking should fail");
     assert!(error.to_string().contains("leads outside"), "{error}");
 }
 
@@ -303,8 +303,8 @@ fn overlay_xattrs_are_ignored() {
         .entry(EntryType::Directory, "d/", "", b"")
         .unpack(root.path())
         .expect("unpack");
-    let taken = xattr::get(root.path().join("d"), "trusted.overlay.redirect");
-    assert_eq!(taken.expect("attribute"), None);
+    let redirect = xattr::get(root.path().join("d"), "trusted.overlay.redirect");
+    assert_eq!(redirect.expect("attribute"), None);
 }
 
 /// `umoci insert` writes archives with no end marker and an incomplete last block.
@@ -325,11 +325,11 @@ fn corruption_is_reported() {
     let mut layer = Layer::new();
     layer.entry(EntryType::Regular, "file", "", &[7; 4096]);
     layer.0.finish().expect("finish");
-    let whole = layer.0.get_ref().clone();
-    let error = unpack(&whole[..2048], root.path(), "abc").expect_err("unpacked");
+    let archive = layer.0.get_ref().clone();
+    let error = unpack(&archive[..2048], root.path(), "abc").expect_err("unpacking should fail");
     assert!(matches!(error, ImageError::Layer { .. }), "{error}");
-    let mut garbage = whole.clone();
+    let mut garbage = archive.clone();
     garbage[100] ^= 0xff;
-    let error = unpack(garbage.as_slice(), root.path(), "abc").expect_err("unpacked");
+    let error = unpack(garbage.as_slice(), root.path(), "abc").expect_err("unpacking should fail");
     assert!(error.to_string().contains("damaged"), "{error}");
 }

@@ -23,8 +23,8 @@ impl Drop for Registry {
     }
 }
 
-/// A loopback address other than 127.0.0.1. Outgoing connections use 127.0.0.1, so there one could take the port before
-/// the registry binds it and be mistaken for the registry.
+/// A loopback address other than 127.0.0.1. Outgoing connections use 127.0.0.1 as their source address, so on that
+/// address one of them could take the chosen port before the registry binds it, and be mistaken for the registry.
 const HOST: &str = "127.0.0.2";
 
 impl Registry {

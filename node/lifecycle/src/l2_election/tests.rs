@@ -11,10 +11,10 @@ struct Network {
     /// The nodes in rank order. `None` is a failed node.
     nodes: Vec<Option<Election>>,
     /// Pairs of nodes that are partitioned from each other.
-    cut: Vec<(usize, usize)>,
+    partitions: Vec<(usize, usize)>,
     /// True if a firewall drops election queries. ARP still passes.
     firewalled: bool,
-    contested: usize,
+    conflicts: usize,
 }
 
 impl Network {
@@ -22,9 +22,9 @@ impl Network {
         let mut network = Network {
             now_ms: 0,
             nodes: (0..count).map(|_| None).collect(),
-            cut: Vec::new(),
+            partitions: Vec::new(),
             firewalled: false,
-            contested: 0,
+            conflicts: 0,
         };
         for index in 0..count {
             network.start(index);
@@ -39,8 +39,8 @@ impl Network {
         self.nodes[index] = Some(election);
     }
 
-    fn joined(&self, one: usize, other: usize) -> bool {
-        one != other && !self.cut.contains(&(one.min(other), one.max(other)))
+    fn is_connected(&self, one: usize, other: usize) -> bool {
+        one != other && !self.partitions.contains(&(one.min(other), one.max(other)))
     }
 
     fn holds(&self, index: usize) -> bool {
@@ -55,18 +55,19 @@ impl Network {
 
     fn poll(&mut self, index: usize) {
         for before in 0..index {
-            if self.firewalled || !self.joined(index, before) {
+            if self.firewalled || !self.is_connected(index, before) {
                 continue;
             }
-            let (held, doubles, now_ms) = (self.holds(before), self.holds(index), self.now_ms);
+            let (predecessor_holds, also_holds, now_ms) =
+                (self.holds(before), self.holds(index), self.now_ms);
             let Some(node) = &mut self.nodes[before] else {
                 continue;
             };
-            if doubles {
+            if also_holds {
                 node.on_duplicate(ADDRESS, now_ms);
             }
             if let Some(node) = &mut self.nodes[index] {
-                if held {
+                if predecessor_holds {
                     node.on_confirmed(ADDRESS, now_ms);
                 } else {
                     node.on_declined(ADDRESS);
@@ -78,7 +79,7 @@ impl Network {
     fn execute(&mut self, index: usize, effect: Effect) {
         let now_ms = self.now_ms;
         let others: Vec<usize> = (0..self.nodes.len())
-            .filter(|other| self.joined(index, *other))
+            .filter(|other| self.is_connected(index, *other))
             .collect();
         match effect {
             Effect::Announce(address) => {
@@ -96,7 +97,7 @@ impl Network {
                     node.on_foreign_claim(address, now_ms);
                 }
             }
-            Effect::Conflict(_) => self.contested += 1,
+            Effect::Conflict(_) => self.conflicts += 1,
             _ => {}
         }
     }
@@ -104,8 +105,8 @@ impl Network {
     /// Advances the time, with each node polling at its own phase. Stops early when `done` returns true. Returns the
     /// elapsed time.
     fn run_until(&mut self, duration_ms: u64, done: impl Fn(&Network) -> bool) -> u64 {
-        let began = self.now_ms;
-        while self.now_ms < began + duration_ms && !done(self) {
+        let started = self.now_ms;
+        while self.now_ms < started + duration_ms && !done(self) {
             self.now_ms += STEP;
             for index in 0..self.nodes.len() {
                 let phase = 50 * index as u64;
@@ -121,7 +122,7 @@ impl Network {
                 }
             }
         }
-        self.now_ms - began
+        self.now_ms - started
     }
 
     fn advance(&mut self, duration_ms: u64) {
@@ -136,16 +137,16 @@ fn first_node_announces_and_fails_over_within_a_second() {
         network.advance(2_000 + moment * STEP);
         assert_eq!(network.holders(), [0]);
         network.nodes[0] = None;
-        let took = network.run_until(5_000, |network| network.holds(1));
-        assert!(took < 1_000, "{took} ms");
+        let elapsed_ms = network.run_until(5_000, |network| network.holds(1));
+        assert!(elapsed_ms < 1_000, "{elapsed_ms} ms");
         // The third node also takes over in time if two nodes fail.
         network.nodes[1] = None;
-        let took = network.run_until(5_000, |network| network.holds(2));
-        assert!(took < 1_200, "{took} ms");
+        let elapsed_ms = network.run_until(5_000, |network| network.holds(2));
+        assert!(elapsed_ms < 1_200, "{elapsed_ms} ms");
         // A node that returns takes the address back, and the standby soon releases it.
         network.start(0);
-        let took = network.run_until(5_000, |network| network.holds(0));
-        assert!(took < 1_000, "{took} ms");
+        let elapsed_ms = network.run_until(5_000, |network| network.holds(0));
+        assert!(elapsed_ms < 1_000, "{elapsed_ms} ms");
         network.advance(2 * POLL_INTERVAL_MS);
         assert_eq!(network.holders(), [0]);
     }
@@ -163,10 +164,10 @@ fn one_owner_remains_after_partition_heals() {
             network.firewalled = firewalled;
             network.advance(3_000);
             assert_eq!(network.holders(), [0]);
-            network.cut = cut.clone();
+            network.partitions = cut.clone();
             network.advance(30_000);
             assert!(network.holds(0), "{cut:?}");
-            network.cut.clear();
+            network.partitions.clear();
             // Without queries, only announcements resolve the conflict, and they are sent once a minute.
             network.advance(if firewalled {
                 61_000
@@ -182,12 +183,12 @@ fn one_owner_remains_after_partition_heals() {
 fn firewall_does_not_cause_two_owners() {
     let mut network = Network::new(3);
     network.firewalled = true;
-    let doubled = |network: &Network| network.holders().len() > 1;
-    assert_eq!(network.run_until(100_000, doubled), 100_000);
+    let has_two_owners = |network: &Network| network.holders().len() > 1;
+    assert_eq!(network.run_until(100_000, has_two_owners), 100_000);
     assert_eq!(network.holders(), [0]);
     network.nodes[0] = None;
-    let took = network.run_until(60_000, |network| network.holds(1));
-    assert!(took < 20_000, "{took} ms");
+    let elapsed_ms = network.run_until(60_000, |network| network.holds(1));
+    assert!(elapsed_ms < 20_000, "{elapsed_ms} ms");
 }
 
 #[test]
@@ -195,8 +196,8 @@ fn node_that_cannot_announce_is_skipped() {
     let mut network = Network::new(2);
     // The first node is running but has no link to announce the address on.
     network.nodes[0] = Some(Election::default());
-    let took = network.run_until(20_000, |network| network.holds(1));
-    assert!(took < 5_000, "{took} ms");
+    let elapsed_ms = network.run_until(20_000, |network| network.holds(1));
+    assert!(elapsed_ms < 5_000, "{elapsed_ms} ms");
 }
 
 #[test]
@@ -216,8 +217,8 @@ fn yields_address_used_by_foreign_host() {
     // The foreign host has released the address.
     let again = 1 + CONFLICT_RETRY_MS;
     assert_eq!(election.tick(again), [probe]);
-    let begun = [Effect::Started(ADDRESS), Effect::Announce(ADDRESS)];
-    assert_eq!(election.tick(again + PROBE_DURATION_MS), begun);
+    let start_effects = [Effect::Started(ADDRESS), Effect::Announce(ADDRESS)];
+    assert_eq!(election.tick(again + PROBE_DURATION_MS), start_effects);
     // The node defends the address against a later claim, at most once per interval.
     let later = again + 2 * PROBE_DURATION_MS;
     let defence = [Effect::Announce(ADDRESS), Effect::Conflict(ADDRESS)];
@@ -227,6 +228,6 @@ fn yields_address_used_by_foreign_host() {
         election.on_foreign_claim(ADDRESS, later + DEFEND_INTERVAL_MS),
         defence
     );
-    let ended = election.assign(&BTreeMap::new(), later);
-    assert_eq!(ended, [Effect::Stopped(ADDRESS)]);
+    let stop_effects = election.assign(&BTreeMap::new(), later);
+    assert_eq!(stop_effects, [Effect::Stopped(ADDRESS)]);
 }

@@ -76,9 +76,9 @@ pub struct InvalidSeLinuxOption {
 impl Policy {
     /// Parses the policy's `lxc_contexts` file, whose lines look like `process = "user:role:type:level"`.
     pub fn read(contexts: &str) -> Option<Policy> {
-        let label = |wanted: &str| {
+        let label = |key: &str| {
             let mut lines = contexts.lines().filter_map(|line| line.split_once('='));
-            let (_, value) = lines.find(|(name, _)| name.trim() == wanted)?;
+            let (_, value) = lines.find(|(name, _)| name.trim() == key)?;
             Label::read(value.trim().trim_matches('"'))
         };
         Some(Policy {
@@ -98,7 +98,7 @@ impl Policy {
         container: &Container,
         [low, high]: Categories,
     ) -> Result<Labels, InvalidSeLinuxOption> {
-        let named = options(pod, container);
+        let explicit = options(pod, container);
         let part = |field: &'static str, text: Option<&String>, punctuation: &'static str| {
             let fits = |it: char| it.is_ascii_alphanumeric() || punctuation.contains(it);
             match text.filter(|text| !text.is_empty()) {
@@ -110,14 +110,14 @@ impl Policy {
                 text => Ok(text.cloned()),
             }
         };
-        let user = part("user", named.and_then(|it| it.user.as_ref()), "_.-")?;
-        let role = part("role", named.and_then(|it| it.role.as_ref()), "_.-")?;
-        let kind = part("type", named.and_then(|it| it.type_.as_ref()), "_.-")?;
+        let user = part("user", explicit.and_then(|it| it.user.as_ref()), "_.-")?;
+        let role = part("role", explicit.and_then(|it| it.role.as_ref()), "_.-")?;
+        let kind = part("type", explicit.and_then(|it| it.type_.as_ref()), "_.-")?;
         let level = |of: Option<&SELinuxOptions>| {
             part("level", of.and_then(|it| it.level.as_ref()), "_.-:,")
         };
         let own = self.sensitivity().map(|it| format!("{it}:c{low},c{high}"));
-        let level = level(named)?.or(level(of_pod(pod))?).or(own);
+        let level = level(explicit)?.or(level(pod_options(pod))?).or(own);
         let files = Label {
             user: user.clone().unwrap_or_else(|| self.files.user.clone()),
             level: level.clone(),
@@ -131,12 +131,13 @@ impl Policy {
         };
         let context = container.security_context.as_ref();
         let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
-        // Policies deny containers exactly the access that `hostPID` and `hostIPC` request.
+        // SELinux policies deny containers the access that `hostPID` and `hostIPC` request, so such a container runs
+        // unconfined unless it sets `seLinuxOptions`.
         let shares_host_namespace = pod
             .spec
             .as_ref()
             .is_some_and(|it| it.host_pid == Some(true) || it.host_ipc == Some(true));
-        let is_unconfined = is_privileged || (shares_host_namespace && named.is_none());
+        let is_unconfined = is_privileged || (shares_host_namespace && explicit.is_none());
         Ok(Labels {
             process: (!is_unconfined).then_some(process),
             files,
@@ -172,7 +173,7 @@ impl Policy {
     }
 }
 
-fn of_pod(pod: &Pod) -> Option<&SELinuxOptions> {
+fn pod_options(pod: &Pod) -> Option<&SELinuxOptions> {
     let context = pod.spec.as_ref()?.security_context.as_ref()?;
     context.se_linux_options.as_ref()
 }
@@ -181,12 +182,12 @@ fn of_pod(pod: &Pod) -> Option<&SELinuxOptions> {
 pub fn options<'a>(pod: &'a Pod, container: &'a Container) -> Option<&'a SELinuxOptions> {
     let own = container.security_context.as_ref();
     let own = own.and_then(|context| context.se_linux_options.as_ref());
-    own.or(of_pod(pod))
+    own.or(pod_options(pod))
         .filter(|it| **it != SELinuxOptions::default())
 }
 
 /// Returns the category pairs that the pod's `seLinuxOptions` set explicitly.
-pub fn named_categories(pod: &Pod) -> BTreeSet<Categories> {
+pub fn explicit_categories(pod: &Pod) -> BTreeSet<Categories> {
     let pair = |options: &SELinuxOptions| {
         let (_, categories) = options.level.as_deref()?.split_once(":c")?;
         let (one, other) = categories.split_once(",c")?;
@@ -194,13 +195,13 @@ pub fn named_categories(pod: &Pod) -> BTreeSet<Categories> {
         Some([one.min(other), one.max(other)])
     };
     let all = containers(pod);
-    let named = all.iter().filter_map(|it| options(pod, &it.container));
-    named.chain(of_pod(pod)).filter_map(pair).collect()
+    let explicit = all.iter().filter_map(|it| options(pod, &it.container));
+    explicit.chain(pod_options(pod)).filter_map(pair).collect()
 }
 
-/// Returns an unused category pair. The choice depends on the pod UID, so that a pod does not gain access to its
-/// predecessor's files.
-pub fn free_categories(uid: &str, taken: &BTreeSet<Categories>) -> Option<Categories> {
+/// Returns an unused category pair. The choice depends on the pod UID, so that a new pod is unlikely to get a deleted
+/// pod's categories, and with them access to its files.
+pub fn free_categories(uid: &str, in_use: &BTreeSet<Categories>) -> Option<Categories> {
     let digest = Sha256::digest(uid.as_bytes());
     let first = u32::from_be_bytes([0, digest[0], digest[1], digest[2]]);
     let numbers = (0..CATEGORIES * CATEGORIES).map(|step| first + step);
@@ -208,7 +209,7 @@ pub fn free_categories(uid: &str, taken: &BTreeSet<Categories>) -> Option<Catego
         .map(|number| (number / CATEGORIES % CATEGORIES, number % CATEGORIES))
         .filter(|(one, other)| one != other)
         .map(|(one, other)| [one.min(other), one.max(other)])
-        .find(|pair| !taken.contains(pair))
+        .find(|pair| !in_use.contains(pair))
 }
 
 #[cfg(test)]
@@ -238,31 +239,31 @@ mod tests {
 
     #[test]
     fn options_override_policy_defaults() {
-        let named = |options: Value| json!({"seLinuxOptions": options});
-        let of_pod = json!({"securityContext": named(json!({"level": "s0:c7", "type": "t"}))});
-        let all = named(json!({"user": "x", "role": "y", "type": "z", "level": "s0:c8,c9"}));
+        let explicit = |options: Value| json!({"seLinuxOptions": options});
+        let pod_spec = json!({"securityContext": explicit(json!({"level": "s0:c7", "type": "t"}))});
+        let all = explicit(json!({"user": "x", "role": "y", "type": "z", "level": "s0:c8,c9"}));
         for (spec, own, expected) in [
             (
                 json!({}),
                 json!({}),
                 "u:r:container_t:s0:c1,c2 u:o:file_t:s0:c1,c2",
             ),
-            (of_pod.clone(), json!({}), "u:r:t:s0:c7 u:o:file_t:s0:c7"),
-            (of_pod.clone(), all, "x:y:z:s0:c8,c9 x:o:file_t:s0:c8,c9"),
+            (pod_spec.clone(), json!({}), "u:r:t:s0:c7 u:o:file_t:s0:c7"),
+            (pod_spec.clone(), all, "x:y:z:s0:c8,c9 x:o:file_t:s0:c8,c9"),
             (
-                of_pod.clone(),
-                named(json!({"role": "y"})),
+                pod_spec.clone(),
+                explicit(json!({"role": "y"})),
                 "u:y:container_t:s0:c7 u:o:file_t:s0:c7",
             ),
-            (of_pod, json!({"privileged": true}), "- u:o:file_t:s0:c7"),
+            (pod_spec, json!({"privileged": true}), "- u:o:file_t:s0:c7"),
             (
                 json!({"hostPID": true}),
-                named(json!({})),
+                explicit(json!({})),
                 "- u:o:file_t:s0:c1,c2",
             ),
             (
                 json!({"hostIPC": true}),
-                named(json!({"type": "t"})),
+                explicit(json!({"type": "t"})),
                 "u:r:t:s0:c1,c2 u:o:file_t:s0:c1,c2",
             ),
         ] {
@@ -271,7 +272,7 @@ mod tests {
         let plain = labels(&CONTEXTS.replace(":s0", ""), json!({}), json!({}));
         assert_eq!(plain.unwrap(), "u:r:container_t u:o:file_t");
         for (field, text) in [("type", "t:s0"), ("level", "s0\",rw")] {
-            let error = labels(CONTEXTS, json!({}), named(json!({field: text}))).unwrap_err();
+            let error = labels(CONTEXTS, json!({}), explicit(json!({field: text}))).unwrap_err();
             assert!(error.starts_with(&format!("seLinuxOptions.{field}: ")));
         }
         assert_eq!(Policy::read(CONTEXTS).unwrap().layers.kind, "ro_t");
@@ -294,16 +295,16 @@ mod tests {
         assert_eq!(common(&["other", "privileged"]).unwrap(), "s0:c9,c3");
         assert_eq!(common(&["a", "other"]).unwrap(), "s0");
         assert_eq!(common(&["privileged"]), None);
-        assert_eq!(named_categories(&pod), [[3, 9]].into());
+        assert_eq!(explicit_categories(&pod), [[3, 9]].into());
     }
 
     #[test]
     fn no_two_pods_get_the_same_categories() {
-        let mut taken = BTreeSet::new();
+        let mut in_use = BTreeSet::new();
         for _ in 0..1100 {
-            let [low, high] = free_categories("uid", &taken).unwrap();
+            let [low, high] = free_categories("uid", &in_use).unwrap();
             assert!(low < high && high < CATEGORIES);
-            assert!(taken.insert([low, high]));
+            assert!(in_use.insert([low, high]));
         }
         let first = |uid| free_categories(uid, &BTreeSet::new());
         assert_ne!(first("one"), first("other"));

@@ -41,9 +41,9 @@ fn manifest_becomes_static_pod() {
     assert_eq!(annotations["kubernetes.io/config.hash"], uid);
     assert_eq!(annotations["kubernetes.io/config.source"], "file");
 
-    let mut claimed = pod.clone();
-    manifest::sanitize_api_pod(&mut claimed);
-    assert!(!manifest::is_static(&claimed));
+    let mut from_api = pod.clone();
+    manifest::sanitize_api_pod(&mut from_api);
+    assert!(!manifest::is_static(&from_api));
 }
 
 #[test]
@@ -51,13 +51,13 @@ fn uid_is_independent_of_encoding() {
     let uid = |bytes: &[u8]| read(bytes).expect("a valid manifest").pod.metadata.uid;
     let plain = uid(YAML.as_bytes());
     let windows = format!("\u{feff}{}", YAML.replace('\n', "\r\n"));
-    let wide: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let json = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "labels": {"a": "b"}},
         "spec": {"containers": [{"name": "c", "image": "nginx:1"}]}}"#;
     let marked = format!("---\n{YAML}...\n");
     for bytes in [
         windows.as_bytes(),
-        &wide,
+        &utf16,
         json.as_bytes(),
         marked.as_bytes(),
     ] {
@@ -94,7 +94,9 @@ fn invalid_manifests_are_reported() {
         let error = read(text.as_bytes()).expect_err(text);
         assert!(error.contains(expected), "{text}: {error}");
     }
-    let odd = YAML.replace("spec:", "spec:\n  replica: 1");
-    let warnings = read(odd.as_bytes()).expect("a valid manifest").warnings;
+    let with_unknown_field = YAML.replace("spec:", "spec:\n  replica: 1");
+    let warnings = read(with_unknown_field.as_bytes())
+        .expect("a valid manifest")
+        .warnings;
     assert!(warnings[0].contains("spec.replica"), "{warnings:?}");
 }

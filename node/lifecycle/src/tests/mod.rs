@@ -15,7 +15,7 @@ use harness::{Harness, pod};
 use serde_json::json;
 
 #[test]
-fn a_pod_starts_and_becomes_ready() {
+fn pod_starts_and_becomes_ready() {
     let mut harness = Harness::new(pod(json!({
         "containers": [{"name": "app", "image": "nginx", "imagePullPolicy": "IfNotPresent"}]
     })));
@@ -65,22 +65,22 @@ fn restart_backoff_doubles_to_five_minutes_and_resets() {
     for attempt in 0..8 {
         harness.advance_s(1);
         harness.exited("app", attempt, 1);
-        let ended = harness.now;
+        let terminated = harness.now;
         harness.settle(|harness| {
             if !waits.is_empty() || attempt > 0 {
                 assert_eq!(harness.waiting("app"), "CrashLoopBackOff");
             }
         });
-        waits.push(harness.now.duration_since(ended).as_secs());
+        waits.push(harness.now.duration_since(terminated).as_secs());
         assert_eq!(harness.restart_count("app"), attempt + 1);
     }
     assert_eq!(waits, [0, 10, 20, 40, 80, 160, 300, 300]);
     harness.advance_s(601);
     harness.exited("app", 8, 0);
-    let ended = harness.now;
+    let terminated = harness.now;
     harness.settle(|_| ());
     assert_eq!(
-        harness.now, ended,
+        harness.now, terminated,
         "the backoff must reset after ten minutes without a crash"
     );
 }
@@ -352,7 +352,7 @@ fn force_deletion_has_one_second_grace() {
 }
 
 #[test]
-fn a_second_deletion_with_less_grace_shortens_the_first() {
+fn second_deletion_shortens_grace_period() {
     let mut harness = Harness::running(pod(json!({
         "containers": [{"name": "app", "image": "x", "imagePullPolicy": "IfNotPresent"}]
     })));
@@ -422,11 +422,11 @@ fn liveness_kills_and_restarts_after_the_threshold() {
                                "initialDelaySeconds": 7, "terminationGracePeriodSeconds": 4}
         }]
     })));
-    let began = harness.now;
+    let started_at = harness.now;
     for n in 0..3 {
         harness.wake();
         assert_eq!(harness.last_actions(), ["Probe app Liveness"]);
-        assert_eq!(harness.now.duration_since(began).as_secs(), 7 + 5 * n);
+        assert_eq!(harness.now.duration_since(started_at).as_secs(), 7 + 5 * n);
         harness.probed(
             "app",
             0,
@@ -475,7 +475,7 @@ fn readiness_follows_its_thresholds_and_waits_for_startup() {
     harness.probed("app", 0, ProbeKind::Startup, ProbeOutcome::Success);
     assert_eq!(harness.actions(), ["Probe app Readiness"]);
     assert_eq!(harness.started_flag("app"), Some(true));
-    let mut seen = Vec::new();
+    let mut readiness = Vec::new();
     for outcome in [true, true, false, false, true, true] {
         let outcome = if outcome {
             ProbeOutcome::Success
@@ -484,15 +484,15 @@ fn readiness_follows_its_thresholds_and_waits_for_startup() {
         };
         harness.probed("app", 0, ProbeKind::Readiness, outcome);
         harness.step();
-        seen.push(harness.condition("Ready").starts_with("True"));
+        readiness.push(harness.condition("Ready").starts_with("True"));
         harness.wake();
         assert_eq!(harness.last_actions(), ["Probe app Readiness"]);
     }
-    assert_eq!(seen, [false, true, true, false, false, true]);
+    assert_eq!(readiness, [false, true, true, false, false, true]);
 }
 
 #[test]
-fn transition_times_move_only_with_the_condition() {
+fn transition_times_change_only_with_condition_status() {
     let mut harness = Harness::running(pod(json!({
         "containers": [{"name": "app", "image": "x", "imagePullPolicy": "IfNotPresent"}]
     })));
@@ -507,7 +507,7 @@ fn transition_times_move_only_with_the_condition() {
 }
 
 #[test]
-fn a_changed_image_replaces_the_container_whatever_the_policy() {
+fn image_change_restarts_container_regardless_of_policy() {
     let mut harness = Harness::running(pod(json!({
         "restartPolicy": "Never",
         "containers": [{"name": "app", "image": "x:1", "imagePullPolicy": "IfNotPresent"}]
@@ -649,9 +649,9 @@ fn rejected_pod_fails_without_container_statuses() {
         rejected.message,
         "Pod was rejected: Node didn't have enough resource: cpu, requested: 1500, used: 1500, capacity: 2000"
     );
-    let picky = one(json!({"nodeSelector": {"disk": "hdd"}, "containers": [{"name": "a"}]}));
+    let mismatched = one(json!({"nodeSelector": {"disk": "hdd"}, "containers": [{"name": "a"}]}));
     assert_eq!(
-        admit::admit(&node, &[], &picky).unwrap_err().reason,
+        admit::admit(&node, &[], &mismatched).unwrap_err().reason,
         "NodeAffinity"
     );
     let small = one(json!({"containers": [{"name": "a"}]}));
@@ -674,7 +674,7 @@ fn rejected_pod_fails_without_container_statuses() {
     assert_eq!(beside(&port("10.0.0.2", "TCP")), Ok(()));
     assert_eq!(beside(&port("", "TCP")), Err("NodePorts".to_owned()));
 
-    let mut harness = Harness::new(picky);
+    let mut harness = Harness::new(mismatched);
     harness.runtime.outcome = Some(Outcome {
         phase: "Failed".to_owned(),
         reason: "NodeAffinity".to_owned(),
@@ -687,9 +687,10 @@ fn rejected_pod_fails_without_container_statuses() {
 
 #[test]
 fn pod_in_failed_phase_is_not_started() {
-    let mut ended = pod(json!({"containers": [{"name": "app", "image": "x"}]}));
-    ended.status = serde_json::from_value(json!({"phase": "Failed", "reason": "Evicted"})).unwrap();
-    let mut harness = Harness::new(ended);
+    let mut terminated = pod(json!({"containers": [{"name": "app", "image": "x"}]}));
+    terminated.status =
+        serde_json::from_value(json!({"phase": "Failed", "reason": "Evicted"})).unwrap();
+    let mut harness = Harness::new(terminated);
     assert_eq!(harness.actions(), ["Terminate 30 Evicted"]);
     assert_eq!(harness.phase(), "Failed");
 }
@@ -714,7 +715,7 @@ fn post_start_failure_stops_the_container() {
 }
 
 #[test]
-fn quality_of_service() {
+fn computes_qos_class() {
     let of = |resources: serde_json::Value| {
         qos::class(&pod(
             json!({"containers": [{"name": "a", "resources": resources}]}),
@@ -737,12 +738,12 @@ fn quality_of_service() {
 
 #[test]
 fn keeps_qos_class_from_api_server() {
-    let mut given = pod(json!({"containers": [{
+    let mut api_pod = pod(json!({"containers": [{
         "name": "app", "image": "x", "imagePullPolicy": "IfNotPresent",
         "resources": {"requests": {"cpu": "100m"}}
     }]}));
-    given.status.get_or_insert_default().qos_class = Some("BestEffort".to_owned());
-    let status = Harness::running(given).status();
+    api_pod.status.get_or_insert_default().qos_class = Some("BestEffort".to_owned());
+    let status = Harness::running(api_pod).status();
     assert_eq!(status.qos_class.as_deref(), Some("BestEffort"));
 }
 
@@ -763,14 +764,14 @@ fn oom_kill_is_reported() {
     });
     harness.step();
     let status = harness.status();
-    let ended = status.container_statuses.unwrap()[0]
+    let terminated = status.container_statuses.unwrap()[0]
         .state
         .clone()
         .unwrap()
         .terminated
         .unwrap();
-    assert_eq!(ended.reason.as_deref(), Some("OOMKilled"));
-    assert_eq!(ended.message.as_deref(), Some("last words"));
-    assert_eq!(ended.exit_code, 137);
+    assert_eq!(terminated.reason.as_deref(), Some("OOMKilled"));
+    assert_eq!(terminated.message.as_deref(), Some("last words"));
+    assert_eq!(terminated.exit_code, 137);
     assert!(!harness.actions().iter().any(|a| a.starts_with("Start")));
 }

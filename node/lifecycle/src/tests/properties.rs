@@ -49,10 +49,10 @@ struct ActualState {
     /// The attempt of each running container.
     live: BTreeMap<String, u32>,
     /// The time of each container's latest exit.
-    ended: BTreeMap<String, Timestamp>,
+    exited_at: BTreeMap<String, Timestamp>,
     /// Start and exit times of each container's attempts.
     starts: BTreeMap<String, Vec<(Timestamp, Option<Timestamp>)>>,
-    open: Vec<Action>,
+    in_flight: Vec<Action>,
     /// The allocation that is being applied.
     granted: Allocation,
 }
@@ -86,13 +86,13 @@ fn check_and_begin(
                         "{container} is already running"
                     );
                     let open = actual
-                        .open
+                        .in_flight
                         .iter()
                         .any(|a| matches!(a, Action::Start { container: c, .. } if c == container));
                     prop_assert!(!open, "{container} is already starting");
                     let past = actual.starts.entry(container.clone()).or_default();
                     if let (Some((_, Some(_))), Some(ended)) =
-                        (past.last(), actual.ended.get(container))
+                        (past.last(), actual.exited_at.get(container))
                     {
                         let waited = now.duration_since(*ended).as_secs();
                         // The second of two quick restarts must have waited for the backoff.
@@ -108,11 +108,11 @@ fn check_and_begin(
                         }
                         prop_assert!(waited >= 0);
                     }
-                    actual.open.push(action.clone());
+                    actual.in_flight.push(action.clone());
                 }
                 Action::EnsureImage { .. } | Action::CreateSandbox | Action::PrepareVolumes => {
                     prop_assert!(!terminating, "a terminating pod must not prepare anything");
-                    actual.open.push(action.clone());
+                    actual.in_flight.push(action.clone());
                 }
                 Action::DeleteObject | Action::CleanUp => {
                     prop_assert!(
@@ -125,18 +125,18 @@ fn check_and_begin(
                 }
                 Action::RemoveSandbox => {
                     prop_assert!(actual.live.is_empty());
-                    actual.open.push(action.clone());
+                    actual.in_flight.push(action.clone());
                 }
                 Action::RemoveVolumes
                 | Action::Probe { .. }
                 | Action::Hook { .. }
                 | Action::Resize { .. } => {
-                    actual.open.push(action.clone());
+                    actual.in_flight.push(action.clone());
                 }
                 _ => {}
             }
             if let Action::Resize { .. } = &action {
-                let open = actual.open.iter();
+                let open = actual.in_flight.iter();
                 let resizes = open.filter(|it| matches!(it, Action::Resize { .. }));
                 prop_assert_eq!(resizes.count(), 1, "two resizes are in progress");
                 actual.granted = runtime.allocated.clone().unwrap_or_default();
@@ -239,7 +239,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_runs_twice_and_ending_pods_start_nothing(
+    fn containers_never_run_twice_and_terminating_pods_start_nothing(
         steps in steps(),
         policy in prop_oneof![Just("Always"), Just("OnFailure"), Just("Never")],
     ) {
@@ -266,10 +266,10 @@ proptest! {
             }
             match step {
                 Step::Complete { pick, good } => {
-                    if truth.open.is_empty() {
+                    if truth.in_flight.is_empty() {
                         continue;
                     }
-                    let action = truth.open.remove(pick % truth.open.len());
+                    let action = truth.in_flight.remove(pick % truth.in_flight.len());
                     let report = report_for(action, good, &mut truth, now);
                     runtime.observe(&pod, report, now);
                 }
@@ -280,7 +280,7 @@ proptest! {
                         continue;
                     };
                     truth.live.remove(&name);
-                    truth.ended.insert(name.clone(), now);
+                    truth.exited_at.insert(name.clone(), now);
                     if let Some(last) = truth.starts.entry(name.clone()).or_default().last_mut() {
                         last.1 = Some(now);
                     }
@@ -294,7 +294,7 @@ proptest! {
                     let kept = serde_json::to_string(&runtime).unwrap();
                     runtime = serde_json::from_str(&kept).unwrap();
                     // Actions in progress are lost with the agent.
-                    truth.open.clear();
+                    truth.in_flight.clear();
                     let live = truth.live.clone();
                     runtime.adopt(|name, attempt| live.get(name) == Some(&attempt));
                     for (name, record) in &runtime.containers {
@@ -326,7 +326,7 @@ proptest! {
     }
 
     #[test]
-    fn every_wait_is_within_its_bounds(ends in prop::collection::vec(0i64..2000, 1..40)) {
+    fn backoff_stays_within_bounds(ends in prop::collection::vec(0i64..2000, 1..40)) {
         let mut at: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let mut state = None;
         for gap in ends {
@@ -344,7 +344,7 @@ proptest! {
     }
 
     #[test]
-    fn a_probe_counts_its_thresholds(outcomes in prop::collection::vec(any::<bool>(), 1..60)) {
+    fn probe_honors_thresholds(outcomes in prop::collection::vec(any::<bool>(), 1..60)) {
         let mut runtime = PodRuntime::new("", Timestamp::UNIX_EPOCH);
         let pod = pod(json!({"containers": [{"name": "a", "image": "x",
             "readinessProbe": {"tcpSocket": {"port": 1}, "failureThreshold": 2, "successThreshold": 3}}]}));

@@ -42,12 +42,12 @@ impl Harness {
     }
 
     fn resized(&mut self, containers: &[(&str, u32)], last: bool, error: Option<&str>) {
-        let named = containers
+        let resized = containers
             .iter()
             .map(|(name, it)| ((*name).to_owned(), *it));
         self.report(Report::Resized(Box::new(Resized {
             allocation: self.runtime.allocated.clone().unwrap(),
-            containers: named.collect(),
+            containers: resized.collect(),
             widened: true,
             last,
             error: error.map(str::to_owned),
@@ -57,11 +57,11 @@ impl Harness {
     /// Returns a container's allocated and actual CPU request.
     fn cpu(&self, container: usize) -> (String, String) {
         let status = &self.status().container_statuses.unwrap()[container];
-        let has = status.resources.as_ref().unwrap().requests.as_ref();
+        let actual = status.resources.as_ref().unwrap().requests.as_ref();
         let granted = status.allocated_resources.as_ref();
         (
             granted.unwrap()["cpu"].0.clone(),
-            has.unwrap()["cpu"].0.clone(),
+            actual.unwrap()["cpu"].0.clone(),
         )
     }
 }
@@ -254,12 +254,12 @@ fn admission_checks_node_capacity() {
 #[test]
 fn resizes_are_ordered_by_priority() {
     let runtime = crate::PodRuntime::default();
-    let sort_key = |priority: i32, wants: &str, has: &str| {
+    let sort_key = |priority: i32, requested: &str, actual: &str| {
         let of = |cpu: &str| {
             pod(json!({"priority": priority,
                 "containers": [{"name": "a", "resources": {"requests": {"cpu": cpu}}}]}))
         };
-        resize::resize_priority(&of(wants), &of(has), &runtime)
+        resize::resize_priority(&of(requested), &of(actual), &runtime)
     };
     let mut keys = [
         sort_key(1, "2", "1"),

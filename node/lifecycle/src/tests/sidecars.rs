@@ -82,7 +82,7 @@ fn sidecars_stop_after_app_containers() {
 }
 
 #[test]
-fn a_sidecar_gates_the_application_by_its_startup_probe_and_the_pod_by_its_readiness() {
+fn sidecar_probes_gate_app_start_and_pod_readiness() {
     let mut harness = Harness::new(pod(json!({
         "initContainers": [
             {"name": "mesh", "image": "x", "imagePullPolicy": "IfNotPresent", "restartPolicy": "Always",
@@ -140,7 +140,7 @@ fn a_sidecar_gates_the_application_by_its_startup_probe_and_the_pod_by_its_readi
 }
 
 #[test]
-fn a_sidecar_that_waited_out_the_grace_period_still_gets_two_seconds() {
+fn sidecar_gets_two_seconds_after_grace_period_expires() {
     let mut harness = Harness::running(pod(json!({
         "terminationGracePeriodSeconds": 5,
         "initContainers": [

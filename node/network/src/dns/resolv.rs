@@ -127,13 +127,13 @@ fn write(config: &DnsConfig) -> String {
 }
 
 fn unique(words: &[String]) -> Vec<&str> {
-    let mut kept: Vec<&str> = Vec::new();
+    let mut distinct: Vec<&str> = Vec::new();
     for word in words {
-        if !kept.contains(&word.as_str()) {
-            kept.push(word);
+        if !distinct.contains(&word.as_str()) {
+            distinct.push(word);
         }
     }
-    kept
+    distinct
 }
 
 fn parse(text: &str) -> DnsConfig {
@@ -168,15 +168,14 @@ fn parse(text: &str) -> DnsConfig {
     config
 }
 
-/// Returns the nameservers of a `resolv.conf`, excluding this server's `own` address, which would cause a forwarding
-/// loop.
-pub fn upstreams(resolv_conf: &str, own: impl Into<IpAddr>) -> Vec<SocketAddr> {
-    let own = own.into();
+/// Returns the nameservers of a `resolv.conf`, excluding this server's address, which would cause a forwarding loop.
+pub fn upstreams(resolv_conf: &str, server_address: impl Into<IpAddr>) -> Vec<SocketAddr> {
+    let server_address = server_address.into();
     parse(resolv_conf)
         .nameservers
         .iter()
         .filter_map(|server| server.parse::<IpAddr>().ok())
-        .filter(|server| *server != own)
+        .filter(|server| *server != server_address)
         .take(MAX_NAMESERVERS)
         .map(|server| SocketAddr::new(server, 53))
         .collect()
@@ -244,14 +243,14 @@ mod tests {
 
     #[test]
     fn upstreams_exclude_own_address() {
-        let own = IpAddr::from([169, 254, 20, 10]);
+        let server_address = IpAddr::from([169, 254, 20, 10]);
         let text =
             "nameserver 169.254.20.10\nnameserver fd00::1\nnameserver bad\nnameserver 192.0.2.53\n";
         let expected: Vec<SocketAddr> = vec![
             "[fd00::1]:53".parse().unwrap(),
             "192.0.2.53:53".parse().unwrap(),
         ];
-        assert_eq!(upstreams(text, own), expected);
-        assert_eq!(upstreams("", own), []);
+        assert_eq!(upstreams(text, server_address), expected);
+        assert_eq!(upstreams("", server_address), []);
     }
 }

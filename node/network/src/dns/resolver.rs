@@ -81,7 +81,7 @@ pub(super) fn resolve(
                 },
             };
         }
-        let Some(below) = below_domain(snapshot, &labels) else {
+        let Some(relative) = strip_domain(snapshot, &labels) else {
             return if aliases.is_empty() {
                 Resolution::Forward
             } else {
@@ -91,7 +91,7 @@ pub(super) fn resolve(
                 }
             };
         };
-        let found = find(snapshot, below);
+        let found = find(snapshot, relative);
         if let Lookup::Service(ServiceRecord {
             address: ServiceAddress::ExternalName(target),
             ..
@@ -145,8 +145,8 @@ fn authoritative_reply(
     })
 }
 
-fn find<'a>(snapshot: &'a Snapshot, below: &'a [String]) -> Lookup<'a> {
-    let parts: Vec<&str> = below.iter().map(String::as_str).collect();
+fn find<'a>(snapshot: &'a Snapshot, relative: &'a [String]) -> Lookup<'a> {
+    let parts: Vec<&str> = relative.iter().map(String::as_str).collect();
     match parts.as_slice() {
         [] | ["svc"] | ["pod"] => Lookup::Empty,
         ["dns-version"] => Lookup::Version,
@@ -171,14 +171,14 @@ fn find<'a>(snapshot: &'a Snapshot, below: &'a [String]) -> Lookup<'a> {
                 return Lookup::NotFound;
             };
             let port = &port[1..];
-            let of_endpoints = service
+            let endpoint_port_records = service
                 .endpoints
                 .iter()
                 .flat_map(|endpoint| &endpoint.ports);
             if service
                 .ports
                 .iter()
-                .chain(of_endpoints)
+                .chain(endpoint_port_records)
                 .any(|known| port_matches(known, port, protocol))
             {
                 Lookup::Ports {
@@ -228,20 +228,20 @@ fn records(
     found: Lookup<'_>,
     rotation: usize,
 ) -> (ResponseCode, Vec<Record>, Vec<Record>) {
-    let wants = |of: RecordType| kind == of || kind == RecordType::ANY;
+    let is_requested = |record_type: RecordType| kind == record_type || kind == RecordType::ANY;
     let mut answers = Vec::new();
     let mut additionals = Vec::new();
     match found {
         Lookup::NotFound => return (ResponseCode::NXDomain, answers, additionals),
         Lookup::Empty => {
-            if below_domain(snapshot, &labels(name)).is_some_and(<[String]>::is_empty)
-                && wants(RecordType::SOA)
+            if strip_domain(snapshot, &labels(name)).is_some_and(<[String]>::is_empty)
+                && is_requested(RecordType::SOA)
             {
                 answers.extend(soa_record(snapshot));
             }
         }
         Lookup::Version => {
-            if wants(RecordType::TXT) {
+            if is_requested(RecordType::TXT) {
                 answers.push(record(
                     name,
                     RData::TXT(TXT::new(vec![SPEC_VERSION.to_owned()])),
@@ -259,7 +259,7 @@ fn records(
             if service.address == ServiceAddress::Headless && service.endpoints.is_empty() {
                 return (ResponseCode::NXDomain, answers, additionals);
             }
-            if wants(RecordType::A) || wants(RecordType::AAAA) {
+            if is_requested(RecordType::A) || is_requested(RecordType::AAAA) {
                 let addresses: Vec<IpAddr> = match &service.address {
                     ServiceAddress::Cluster(addresses) => addresses.clone(),
                     _ => service
@@ -295,13 +295,13 @@ fn records(
             port,
             protocol,
         } => {
-            if wants(RecordType::SRV) {
-                let wanted = |known: &PortRecord| port_matches(known, port, protocol);
+            if is_requested(RecordType::SRV) {
+                let selected = |known: &PortRecord| port_matches(known, port, protocol);
                 service_ports(
                     snapshot,
                     name,
                     service,
-                    wanted,
+                    selected,
                     &mut answers,
                     &mut additionals,
                 );
@@ -315,18 +315,18 @@ fn service_ports(
     snapshot: &Snapshot,
     name: &Name,
     service: &ServiceRecord,
-    wanted: impl Fn(&PortRecord) -> bool,
+    selected: impl Fn(&PortRecord) -> bool,
     answers: &mut Vec<Record>,
     additionals: &mut Vec<Record>,
 ) {
-    let below = [service.name.as_str(), service.namespace.as_str(), "svc"];
+    let relative = [service.name.as_str(), service.namespace.as_str(), "svc"];
     let mut emitted = BTreeSet::new();
     let mut add =
         |target: Option<Name>, ports: &[PortRecord], addresses: &[IpAddr], weight: u16| {
             let Some(target) = target else { return };
-            let mut serves = false;
-            for port in ports.iter().filter(|port| wanted(port)) {
-                serves = true;
+            let mut has_port = false;
+            for port in ports.iter().filter(|port| selected(port)) {
+                has_port = true;
                 // Endpoints that share a hostname form one SRV target with several addresses.
                 if emitted.insert((target.clone(), port.port)) {
                     answers.push(record(
@@ -335,7 +335,7 @@ fn service_ports(
                     ));
                 }
             }
-            if serves {
+            if has_port {
                 additionals.extend(
                     addresses
                         .iter()
@@ -346,7 +346,7 @@ fn service_ports(
     match &service.address {
         ServiceAddress::Cluster(addresses) => {
             add(
-                name_below(snapshot, below.iter().copied()),
+                name_in_domain(snapshot, relative.iter().copied()),
                 &service.ports,
                 addresses,
                 100,
@@ -356,7 +356,8 @@ fn service_ports(
             let weight = (100 / service.endpoints.len().max(1)).max(1) as u16;
             for endpoint in &service.endpoints {
                 let label = endpoint.label();
-                let target = name_below(snapshot, std::iter::once(label.as_str()).chain(below));
+                let target =
+                    name_in_domain(snapshot, std::iter::once(label.as_str()).chain(relative));
                 add(
                     target,
                     endpoint_ports(service, endpoint),
@@ -386,11 +387,11 @@ fn ptr_records(
     kind: RecordType,
     names: &[Vec<String>],
 ) -> (ResponseCode, Vec<Record>, Vec<Record>) {
-    let wanted = kind == RecordType::PTR || kind == RecordType::ANY;
+    let selected = kind == RecordType::PTR || kind == RecordType::ANY;
     let targets = names
         .iter()
-        .filter(|_| wanted)
-        .filter_map(|below| name_below(snapshot, below.iter().map(String::as_str)));
+        .filter(|_| selected)
+        .filter_map(|relative| name_in_domain(snapshot, relative.iter().map(String::as_str)));
     let answers = targets.map(|target| record(name, RData::PTR(PTR(target))));
     (ResponseCode::NoError, answers.collect(), Vec::new())
 }
@@ -416,7 +417,10 @@ fn record(name: &Name, data: RData) -> Record {
     Record::from_rdata(name.clone(), TTL_SECONDS, data)
 }
 
-fn name_below<'a>(snapshot: &'a Snapshot, labels: impl Iterator<Item = &'a str>) -> Option<Name> {
+fn name_in_domain<'a>(
+    snapshot: &'a Snapshot,
+    labels: impl Iterator<Item = &'a str>,
+) -> Option<Name> {
     let mut name = Name::root();
     for label in labels.chain(snapshot.domain().iter().map(String::as_str)) {
         name = name.append_label(label.as_bytes()).ok()?;
@@ -426,9 +430,9 @@ fn name_below<'a>(snapshot: &'a Snapshot, labels: impl Iterator<Item = &'a str>)
 }
 
 fn soa_record(snapshot: &Snapshot) -> Option<Record> {
-    let domain = name_below(snapshot, std::iter::empty())?;
-    let server = name_below(snapshot, ["ns", "dns"].into_iter())?;
-    let owner = name_below(snapshot, std::iter::once("hostmaster"))?;
+    let domain = name_in_domain(snapshot, std::iter::empty())?;
+    let server = name_in_domain(snapshot, ["ns", "dns"].into_iter())?;
+    let owner = name_in_domain(snapshot, std::iter::once("hostmaster"))?;
     // The serial is constant, because the zone is never transferred.
     let start = SOA::new(server, owner, 1, 7200, 1800, 86400, TTL_SECONDS);
     Some(Record::from_rdata(domain, TTL_SECONDS, RData::SOA(start)))
@@ -440,7 +444,7 @@ fn labels(name: &Name) -> Vec<String> {
         .collect()
 }
 
-fn below_domain<'a>(snapshot: &Snapshot, labels: &'a [String]) -> Option<&'a [String]> {
+fn strip_domain<'a>(snapshot: &Snapshot, labels: &'a [String]) -> Option<&'a [String]> {
     let domain = snapshot.domain();
     if domain.is_empty() {
         None

@@ -39,7 +39,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_UDP_BYTES: usize = 1232;
 /// Maximum UDP response size without EDNS (RFC 1035).
 const PLAIN_UDP_BYTES: usize = 512;
-/// Maximum size of a UDP query, more than any name with EDNS options needs. Longer queries are dropped.
+/// Size of the receive buffer for UDP queries, more than any name with EDNS options needs. Longer datagrams are
+/// truncated.
 const MAX_QUERY_BYTES: usize = 4096;
 
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +99,7 @@ struct Shared {
 }
 
 impl Shared {
-    fn answer_locally(&self, request: &DnsRequest) -> Option<Message> {
+    fn resolve_locally(&self, request: &DnsRequest) -> Option<Message> {
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         let snapshot = self.snapshot.borrow().clone();
         answer_locally(&snapshot, request, rotation)
@@ -162,7 +163,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
         let (length, client) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                // Usually an ICMP error for an earlier response to a client that has gone away.
+                // Usually an ICMP error for an earlier response to a client that has closed its socket.
                 tracing::debug!(%error, "failed to receive a DNS datagram");
                 continue;
             }
@@ -171,7 +172,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
         let Some(request) = DnsRequest::read(&buffer[..length]) else {
             continue;
         };
-        match shared.answer_locally(&request) {
+        match shared.resolve_locally(&request) {
             Some(answer) => {
                 send(
                     &socket,
@@ -238,7 +239,7 @@ async fn serve_connection(mut stream: TcpStream, shared: &Shared) -> io::Result<
         let Some(request) = DnsRequest::read(&buffer) else {
             return Ok(());
         };
-        let bytes = match shared.answer_locally(&request) {
+        let bytes = match shared.resolve_locally(&request) {
             Some(answer) => encode_truncated(answer, usize::from(u16::MAX)),
             None => forward(shared, request, None).await,
         };

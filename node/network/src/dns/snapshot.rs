@@ -55,8 +55,8 @@ pub struct PortRecord {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointRecord {
     pub address: IpAddr,
-    /// The endpoint's hostname in its EndpointSlice (the pod's
-    /// `spec.hostname` where `spec.subdomain` names the service).
+    /// The endpoint's hostname in its EndpointSlice. It is the pod's `spec.hostname` if `spec.subdomain` equals the
+    /// Service name.
     pub hostname: Option<String>,
     /// The ports of the endpoint's EndpointSlice.
     pub ports: Vec<PortRecord>,
@@ -87,7 +87,7 @@ impl Snapshot {
             ..Snapshot::default()
         };
         for service in services {
-            let below = vec![
+            let relative = vec![
                 service.name.clone(),
                 service.namespace.clone(),
                 "svc".to_owned(),
@@ -96,13 +96,13 @@ impl Snapshot {
                 ServiceAddress::Cluster(addresses) => {
                     for address in addresses {
                         let names = snapshot.names.entry(*address).or_default();
-                        names.explicit.push(below.clone());
+                        names.explicit.push(relative.clone());
                     }
                 }
                 ServiceAddress::Headless => {
                     for endpoint in &service.endpoints {
                         let mut name = vec![endpoint.label()];
-                        name.extend(below.iter().cloned());
+                        name.extend(relative.iter().cloned());
                         let names = snapshot.names.entry(endpoint.address).or_default();
                         match endpoint.hostname {
                             Some(_) => names.explicit.push(name),

@@ -12,7 +12,8 @@ use crate::{Address, Cidr, NetworkError};
 /// source-based routing, which commonly start at 100.
 const PRIORITY: u32 = 84;
 
-/// Errors that mean that there is no rule to delete: none matches, or the kernel lacks policy routing or the IP family.
+/// Errors that indicate that there is no rule to delete: no rule matches, or the kernel does not support policy routing
+/// or the IP family.
 const NO_RULE: [i32; 3] = [libc::ENOENT, libc::EOPNOTSUPP, libc::EAFNOSUPPORT];
 
 impl Netlink {

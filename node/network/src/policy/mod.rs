@@ -113,14 +113,14 @@ impl<A: Address> Policies<A> {
     pub fn allows(&self, from: A, to: A, protocol: Protocol, port: u16) -> bool {
         from == to
             || self.chains.iter().all(|chain| {
-                let (own, peer) = match chain.direction {
+                let (local_pod, peer) = match chain.direction {
                     Direction::Ingress => (to, from),
                     Direction::Egress => (from, to),
                 };
-                let mut of_pod = chain
+                let mut selecting_policies = chain
                     .policies
                     .iter()
-                    .filter(|policy| policy.pods.contains(&own))
+                    .filter(|policy| policy.pods.contains(&local_pod))
                     .peekable();
                 let allows = |rule: &AllowRule<A>| {
                     let peers = rule.peers.as_ref();
@@ -128,7 +128,8 @@ impl<A: Address> Policies<A> {
                     peers.is_none_or(|peers| self.matches_peer(peers, peer))
                         && ports.is_none_or(|ports| self.matches_port(ports, to, protocol, port))
                 };
-                of_pod.peek().is_none() || of_pod.any(|policy| policy.allowed.iter().any(allows))
+                selecting_policies.peek().is_none()
+                    || selecting_policies.any(|policy| policy.allowed.iter().any(allows))
             })
     }
 
@@ -143,8 +144,12 @@ impl<A: Address> Policies<A> {
 
     fn matches_port(&self, ports: &[Ports], to: A, protocol: Protocol, port: u16) -> bool {
         ports.iter().any(|one| match one {
-            Ports::Numbers(of, first, last) => *of == protocol && (*first..=*last).contains(&port),
-            Ports::Named(of, named) => *of == protocol && self.ports[*named].contains(&(to, port)),
+            Ports::Numbers(rule_protocol, first, last) => {
+                *rule_protocol == protocol && (*first..=*last).contains(&port)
+            }
+            Ports::Named(rule_protocol, named) => {
+                *rule_protocol == protocol && self.ports[*named].contains(&(to, port))
+            }
         })
     }
 }

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     /// Returns all ranges between values near 0 and near `u128::MAX`.
-    fn small() -> Vec<Range> {
+    fn boundary_ranges() -> Vec<Range> {
         let near = [0, 1, 2, 3, u128::MAX - 2, u128::MAX - 1, u128::MAX];
         let pairs = near.iter().flat_map(|a| near.iter().map(|b| (*a, *b)));
         pairs.filter(|(first, last)| first <= last).collect()
@@ -55,18 +55,18 @@ mod tests {
     #[test]
     fn union_and_subtraction_match_set_semantics() {
         let probes = [0, 1, 2, 3, 4, 9, u128::MAX - 3, u128::MAX - 1, u128::MAX];
-        for a in small() {
-            for b in small() {
-                for c in small() {
-                    let (all, cut) = (union(vec![a, b, c]), without(a, vec![b, c]));
-                    for found in [&all, &cut] {
-                        let apart = found.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0);
-                        assert!(apart, "{a:?} {b:?} {c:?}: {found:?}");
+        for a in boundary_ranges() {
+            for b in boundary_ranges() {
+                for c in boundary_ranges() {
+                    let (all, difference) = (union(vec![a, b, c]), without(a, vec![b, c]));
+                    for found in [&all, &difference] {
+                        let is_disjoint = found.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0);
+                        assert!(is_disjoint, "{a:?} {b:?} {c:?}: {found:?}");
                     }
                     for number in probes {
                         let [in_a, in_b, in_c] = [a, b, c].map(|one| has(&[one], number));
                         assert_eq!(has(&all, number), in_a || in_b || in_c);
-                        assert_eq!(has(&cut, number), in_a && !in_b && !in_c);
+                        assert_eq!(has(&difference, number), in_a && !in_b && !in_c);
                     }
                 }
             }

@@ -37,7 +37,7 @@ impl<A> Key<A> {
             Key::Isolated(Direction::Ingress, _) => "ingress".to_owned(),
             Key::Isolated(Direction::Egress, _) => "egress".to_owned(),
             Key::Hairpin(_) => "itself".to_owned(),
-            Key::Pod(gate, policy, _) => format!("pods_{gate}_{policy}"),
+            Key::Pod(chain, policy, _) => format!("pods_{chain}_{policy}"),
             Key::Member(group, _) => format!("group_{group}"),
             Key::Port(port, ..) => format!("port_{port}"),
         }
@@ -46,10 +46,10 @@ impl<A> Key<A> {
 
 pub(super) fn elements<A: Address>(policies: &Policies<A>) -> BTreeMap<Key<A>, Option<usize>> {
     let mut elements = BTreeMap::new();
-    for (number, gate) in policies.chains.iter().enumerate() {
-        for (policy, of) in gate.policies.iter().enumerate() {
+    for (number, chain) in policies.chains.iter().enumerate() {
+        for (policy, of) in chain.policies.iter().enumerate() {
             for pod in &of.pods {
-                elements.insert(Key::Isolated(gate.direction, *pod), Some(number));
+                elements.insert(Key::Isolated(chain.direction, *pod), Some(number));
                 elements.insert(Key::Hairpin(*pod), None);
                 elements.insert(Key::Pod(number, policy, *pod), None);
             }
@@ -65,7 +65,7 @@ pub(super) fn elements<A: Address>(policies: &Policies<A>) -> BTreeMap<Key<A>, O
     elements
 }
 
-pub(super) fn element<A: Address>(key: &Key<A>, gate: Option<usize>) -> Element {
+pub(super) fn element<A: Address>(key: &Key<A>, chain: Option<usize>) -> Element {
     let (Key::Isolated(_, address)
     | Key::Hairpin(address)
     | Key::Pod(.., address)
@@ -81,7 +81,7 @@ pub(super) fn element<A: Address>(key: &Key<A>, gate: Option<usize>) -> Element 
     Element {
         set: key.set().into(),
         key: bytes,
-        data: gate.map_or(Data::Member, |gate| Data::Goto(format!("gate_{gate}"))),
+        data: chain.map_or(Data::Member, |chain| Data::Goto(format!("gate_{chain}"))),
     }
 }
 
@@ -92,7 +92,7 @@ pub(super) fn script<A: Address>(
 ) -> String {
     let mut script = format!("{REMOVE}{rules}");
     let mut open: Option<String> = None;
-    for (key, gate) in elements {
+    for (key, chain) in elements {
         let set = key.set();
         if open.as_ref() != Some(&set) {
             script.push_str(if open.is_some() { " }\n" } else { "" });
@@ -105,8 +105,8 @@ pub(super) fn script<A: Address>(
             Key::Pod(.., pod) | Key::Member(_, pod) => write!(script, " {pod}"),
             Key::Port(_, pod, port) => write!(script, " {pod} . {port}"),
         };
-        if let Some(gate) = gate {
-            let _ = write!(script, " : goto gate_{gate}");
+        if let Some(chain) = chain {
+            let _ = write!(script, " : goto gate_{chain}");
         }
         script.push(',');
     }
@@ -123,8 +123,8 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     set("map", "ingress", "ipv4_addr : verdict");
     set("map", "egress", "ipv4_addr : verdict");
     set("set", "itself", "ipv4_addr . ipv4_addr");
-    for (number, gate) in policies.chains.iter().enumerate() {
-        for policy in 0..gate.policies.len() {
+    for (number, chain) in policies.chains.iter().enumerate() {
+        for policy in 0..chain.policies.len() {
             set("set", &format!("pods_{number}_{policy}"), "ipv4_addr");
         }
     }
@@ -134,8 +134,8 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     for port in 0..policies.ports.len() {
         set("set", &format!("port_{port}"), "ipv4_addr . inet_service");
     }
-    for (number, gate) in policies.chains.iter().enumerate() {
-        write_policy_chain(&mut text, number, gate);
+    for (number, chain) in policies.chains.iter().enumerate() {
+        write_policy_chain(&mut text, number, chain);
     }
     // Drop spoofed source addresses, which would otherwise be evaluated against another pod's policies, or none.
     let _ = write!(
@@ -159,20 +159,20 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     text
 }
 
-fn write_policy_chain<A: Address>(text: &mut String, number: usize, gate: &PolicyChain<A>) {
-    let (own, peer) = match gate.direction {
+fn write_policy_chain<A: Address>(text: &mut String, number: usize, chain: &PolicyChain<A>) {
+    let (pod_field, peer) = match chain.direction {
         Direction::Ingress => ("daddr", "saddr"),
         Direction::Egress => ("saddr", "daddr"),
     };
     let _ = writeln!(text, "\tchain gate_{number} {{");
-    for policy in 0..gate.policies.len() {
+    for policy in 0..chain.policies.len() {
         let _ = writeln!(
             text,
-            "\t\tip {own} @pods_{number}_{policy} jump policy_{number}_{policy}"
+            "\t\tip {pod_field} @pods_{number}_{policy} jump policy_{number}_{policy}"
         );
     }
     text.push_str("\t\tdrop\n\t}\n");
-    for (policy, of) in gate.policies.iter().enumerate() {
+    for (policy, of) in chain.policies.iter().enumerate() {
         let _ = writeln!(text, "\tchain policy_{number}_{policy} {{");
         for allow_rule in &of.allowed {
             for peers in peers_text(allow_rule.peers.as_ref(), peer) {

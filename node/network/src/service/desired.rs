@@ -9,13 +9,13 @@ use crate::{Address, Cidr};
 
 /// A Service frontend: a specific address and port or, without an address, a node port on all of the node's addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Front<A> {
+pub(super) struct Frontend<A> {
     pub address: Option<A>,
     pub protocol: Protocol,
     pub port: u16,
 }
 
-impl<A: Address> Front<A> {
+impl<A: Address> Frontend<A> {
     /// Describes the frontend for a log message. `Display` writes the nftables syntax instead.
     fn describe(&self) -> String {
         let (protocol, port) = (self.protocol.name(), self.port);
@@ -29,15 +29,15 @@ impl<A: Address> Front<A> {
 /// The key of an element. The variant determines the nftables map or set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key<A> {
-    Front(Front<A>),
+    Frontend(Frontend<A>),
     /// A `hostPort` on a `hostIP`, which applies only while the node has that address.
-    HostPort(Front<A>),
+    HostPort(Frontend<A>),
     /// Maps an endpoint index to the endpoint.
-    Endpoint(Front<A>, u32),
+    Endpoint(Frontend<A>, u32),
     /// Maps an endpoint index to its affinity mark, for session affinity.
-    AffinityMark(Front<A>, u32),
+    AffinityMark(Frontend<A>, u32),
     /// Maps an affinity mark to the endpoint.
-    MarkedEndpoint(Front<A>, u32),
+    MarkedEndpoint(Frontend<A>, u32),
     Hairpin(A),
     /// A node port that is also served on the loopback address.
     Loopback(Protocol, u16),
@@ -47,12 +47,13 @@ pub(super) enum Key<A> {
 
 impl<A> Key<A> {
     pub fn map(&self) -> &'static str {
-        let by = |front: &Front<A>, address: &'static str, port: &'static str| match front.address {
-            Some(_) => address,
-            None => port,
-        };
+        let by =
+            |front: &Frontend<A>, address: &'static str, port: &'static str| match front.address {
+                Some(_) => address,
+                None => port,
+            };
         match self {
-            Key::Front(front) => by(front, "services", "node_ports"),
+            Key::Frontend(front) => by(front, "services", "node_ports"),
             Key::HostPort(_) => "host_ports",
             Key::Endpoint(front, _) => by(front, "endpoints", "node_port_endpoints"),
             Key::AffinityMark(front, _) => by(front, "draws", "node_port_draws"),
@@ -65,7 +66,7 @@ impl<A> Key<A> {
 
     pub fn is_udp(&self) -> bool {
         match self {
-            Key::Front(front)
+            Key::Frontend(front)
             | Key::HostPort(front)
             | Key::Endpoint(front, _)
             | Key::AffinityMark(front, _)
@@ -123,9 +124,9 @@ struct Choice<'a, A> {
 }
 
 impl<A: Address> Desired<A> {
-    /// Computes the desired state. If two rules claim the same address and port, the one that it was allocated to (as a
-    /// cluster IP or load balancer address) wins, otherwise the earlier one. Any user who can create a Service chooses
-    /// its `externalIPs`, and must not take another Service's traffic with them (CVE-2020-8554).
+    /// Computes the desired state. If two rules claim the same address and port, the rule that the address was
+    /// allocated to (as a cluster IP or load balancer IP) wins, otherwise the earlier rule. This keeps a user from
+    /// intercepting another Service's traffic by listing its address in `externalIPs` (CVE-2020-8554).
     pub fn new(rules: Vec<Arc<ServiceRule<A>>>) -> Desired<A> {
         let mut desired = Desired {
             rules: Vec::new(),
@@ -147,7 +148,7 @@ impl<A: Address> Desired<A> {
     fn add(&mut self, rule: &ServiceRule<A>, allocated: &BTreeSet<(A, Protocol, u16)>) {
         let local: Vec<Endpoint<A>> = local(rule).copied().collect();
         let all = rule.endpoints.as_slice();
-        let inside = Choice {
+        let internal = Choice {
             candidates: if rule.internal_local { &local } else { all },
             selection: match rule.affinity {
                 Affinity::None => Selection::Random,
@@ -168,25 +169,29 @@ impl<A: Address> Desired<A> {
             (true, []) => (all, Clients::NodeLocal),
             (true, local) => (local, Clients::All),
         };
-        let outside = Choice {
+        let external = Choice {
             candidates,
             clients,
-            ..inside
+            ..internal
         };
-        let front = |address: Option<A>, port: u16| Front {
+        let front = |address: Option<A>, port: u16| Frontend {
             address,
             protocol: rule.protocol,
             port,
         };
         for address in &rule.cluster_ips {
-            self.add_frontend(rule, Key::Front(front(Some(*address), rule.port)), inside);
+            self.add_frontend(
+                rule,
+                Key::Frontend(front(Some(*address), rule.port)),
+                internal,
+            );
         }
         for address in &rule.external_ips {
             let front = front(Some(*address), rule.port);
             if rule.restricted_ips.contains(address)
                 || !allocated.contains(&(*address, rule.protocol, rule.port))
             {
-                self.add_frontend(rule, Key::Front(front), outside);
+                self.add_frontend(rule, Key::Frontend(front), external);
             } else {
                 let conflict = format!(
                     "{}: {} is allocated to another Service",
@@ -198,19 +203,19 @@ impl<A: Address> Desired<A> {
         }
         for address in &rule.host_ips {
             let key = Key::HostPort(front(Some(*address), rule.port));
-            self.add_frontend(rule, key, outside);
+            self.add_frontend(rule, key, external);
         }
         if let Some(node_port) = rule.node_port {
-            self.add_frontend(rule, Key::Front(front(None, node_port)), outside);
+            self.add_frontend(rule, Key::Frontend(front(None, node_port)), external);
         }
         if !rule.sources.is_empty() {
-            let guards = rule.restricted_ips.iter().map(|address| SourceFilter {
+            let filters = rule.restricted_ips.iter().map(|address| SourceFilter {
                 address: *address,
                 protocol: rule.protocol,
                 port: rule.port,
                 sources: rule.sources.clone(),
             });
-            self.source_filters.extend(guards);
+            self.source_filters.extend(filters);
         }
         self.elements
             .extend(members(rule).map(|key| (key, Value::Member)));
@@ -218,7 +223,7 @@ impl<A: Address> Desired<A> {
 
     /// Adds the elements that route the frontend in `key` to its endpoints.
     fn add_frontend(&mut self, rule: &ServiceRule<A>, key: Key<A>, choice: Choice<'_, A>) {
-        let (Key::Front(front) | Key::HostPort(front)) = key else {
+        let (Key::Frontend(front) | Key::HostPort(front)) = key else {
             return;
         };
         if self.elements.contains_key(&key) {
@@ -268,9 +273,9 @@ fn local<A>(rule: &ServiceRule<A>) -> impl Iterator<Item = &Endpoint<A>> {
 pub(super) fn members<A: Address>(rule: &ServiceRule<A>) -> impl Iterator<Item = Key<A>> {
     let at_loopback = rule.node_port.filter(|_| rule.at_loopback);
     let loopback = at_loopback.map(|port| Key::Loopback(rule.protocol, port));
-    let sole = rule.service_only_ips.iter().copied().map(Key::ServiceOnly);
+    let service_only = rule.service_only_ips.iter().copied().map(Key::ServiceOnly);
     let hairpins = local(rule).map(|endpoint| Key::Hairpin(endpoint.address));
-    loopback.into_iter().chain(sole).chain(hairpins)
+    loopback.into_iter().chain(service_only).chain(hairpins)
 }
 
 /// Multiplier for Fibonacci hashing: an odd constant derived from the golden ratio. The high bits of a product depend

@@ -65,8 +65,8 @@ impl<A: Address> Desired<A> {
         let belongs_to_other_rule = |key: &Key<A>| exists(key) && !old.elements.contains_key(key);
         // A host port on a Service's address stores its endpoints under the same keys as the Service.
         let is_contested = |key: &Key<A>| match *key {
-            Key::Front(front) | Key::HostPort(front) => {
-                belongs_to_other_rule(&Key::Front(front))
+            Key::Frontend(front) | Key::HostPort(front) => {
+                belongs_to_other_rule(&Key::Frontend(front))
                     || belongs_to_other_rule(&Key::HostPort(front))
             }
             _ => false,
@@ -83,8 +83,11 @@ impl<A: Address> Desired<A> {
         let mut difference = Difference::between(&old, &new);
         let is_member = |(_, value): &(Key<A>, Value<A>)| *value == Value::Member;
         if difference.removed.iter().any(is_member) {
-            let wanted: BTreeSet<Key<A>> = rules.iter().flat_map(|rule| members(rule)).collect();
-            difference.removed.retain(|(key, _)| !wanted.contains(key));
+            let still_needed: BTreeSet<Key<A>> =
+                rules.iter().flat_map(|rule| members(rule)).collect();
+            difference
+                .removed
+                .retain(|(key, _)| !still_needed.contains(key));
         }
         difference
             .added
@@ -154,7 +157,7 @@ mod tests {
 
     #[test]
     fn incremental_updates_match_full_computation() {
-        let (mut in_part, mut whole) = (0, 0);
+        let (mut partial_updates, mut full_updates) = (0, 0);
         for seed in 0..200 {
             let mut rng = Rng(seed);
             let mut rules: Vec<Arc<ServiceRule>> = (0..6).map(|_| rng.rule()).collect();
@@ -168,8 +171,8 @@ mod tests {
                     _ => rules[index] = rng.rule(),
                 }
                 match updated.partial_diff(&rules) {
-                    Some(_) => in_part += 1,
-                    None => whole += 1,
+                    Some(_) => partial_updates += 1,
+                    None => full_updates += 1,
                 }
                 let difference = updated.update(rules.clone());
                 for (key, value) in difference.removed {
@@ -185,6 +188,9 @@ mod tests {
                 assert_eq!(updated.conflicts, fresh.conflicts, "seed {seed}");
             }
         }
-        assert!(in_part > 1000 && whole > 300, "{in_part} and {whole}");
+        assert!(
+            partial_updates > 1000 && full_updates > 300,
+            "{partial_updates} and {full_updates}"
+        );
     }
 }

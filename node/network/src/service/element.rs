@@ -1,6 +1,6 @@
 //! Encodes Service map elements in the kernel's binary format.
 
-use super::desired::{Front, Key, Value};
+use super::desired::{Frontend, Key, Value};
 use crate::Address;
 use crate::elements::{Data, Element, register};
 
@@ -26,7 +26,7 @@ pub(super) fn element<A: Address>(key: &Key<A>, value: &Value<A>) -> Element {
 
 fn key_bytes<A: Address>(key: &Key<A>) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(16);
-    let mut front = |front: &Front<A>| {
+    let mut front = |front: &Frontend<A>| {
         if let Some(address) = front.address {
             address.write(&mut bytes);
         }
@@ -34,11 +34,11 @@ fn key_bytes<A: Address>(key: &Key<A>) -> Vec<u8> {
         bytes.extend(register(&front.port.to_be_bytes()));
     };
     match key {
-        Key::Front(of) | Key::HostPort(of) => front(of),
-        Key::Endpoint(of, number)
-        | Key::AffinityMark(of, number)
-        | Key::MarkedEndpoint(of, number) => {
-            front(of);
+        Key::Frontend(frontend) | Key::HostPort(frontend) => front(frontend),
+        Key::Endpoint(frontend, number)
+        | Key::AffinityMark(frontend, number)
+        | Key::MarkedEndpoint(frontend, number) => {
+            front(frontend);
             bytes.extend(number.to_ne_bytes());
         }
         Key::Hairpin(address) => {

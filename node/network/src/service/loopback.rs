@@ -15,9 +15,9 @@ use crate::{Address, NetworkError};
 /// change.
 pub(super) fn enable<A: Address, R: Borrow<ServiceRule<A>>>(rules: &[R]) {
     let served = rules.iter().map(Borrow::borrow).filter(|rule| {
-        let at_all = rule.at_loopback && rule.node_port.is_some();
+        let on_node_port = rule.at_loopback && rule.node_port.is_some();
         let mut host_ips = rule.host_ips.iter().map(|ip| -> IpAddr { (*ip).into() });
-        at_all || host_ips.any(|ip| ip.is_loopback())
+        on_node_port || host_ips.any(|ip| ip.is_loopback())
     });
     let pods: BTreeSet<A> = served
         .flat_map(|rule| rule.endpoints.iter().map(|endpoint| endpoint.address))

@@ -5,7 +5,8 @@
 //! - `services` maps address, protocol and port to a chain for that number of endpoints (such as `random_3`), or to
 //!   `refuse` if there are none.
 //! - `endpoints` maps address, protocol, port and index to an endpoint. The chain picks the index at random.
-//! - Node ports have an equivalent pair of maps. `host_ports` holds addresses that apply only while the node has them.
+//! - Node ports have an equivalent pair of maps. `host_ports` holds host ports with a `hostIP`, which apply only while
+//!   the node has that address.
 //! - `hairpin` holds the pods that can reach themselves through a Service.
 //! - `loopback_ports` holds the node ports that are also served on 127.0.0.1.
 //! - `sole` holds addresses that are used only by Services, on which all other ports are rejected.
@@ -13,8 +14,8 @@
 //!   identified by a stable mark (`draws`, `marked`), so affinity survives changes to other endpoints, and a client
 //!   whose endpoint was removed gets a new one.
 //!
-//! All Services with the same number of endpoints share a chain. Chains are created in advance, because nft 1.0 cannot
-//! read these maps back from the kernel, so a chain that refers to one can only be created together with it.
+//! All Services with the same number of endpoints share a chain. Chains are created in advance: nft 1.0 cannot read
+//! these maps back from the kernel, so a chain that refers to a map can only be created in the same script as the map.
 
 mod desired;
 mod diff;
@@ -31,7 +32,7 @@ use std::sync::Arc;
 use crate::conntrack::{self, UdpFlow};
 use crate::elements::{self, Element, MAX_BATCH_ELEMENTS};
 use crate::{Address, Cidr, NetworkError};
-use desired::{Desired, Front, Key, Value};
+use desired::{Desired, Frontend, Key, Value};
 use element::element;
 use table::{Chains, TABLE};
 
@@ -97,7 +98,7 @@ pub struct ServiceRule<A = Ipv4Addr> {
     pub cluster_ips: Vec<A>,
     /// `spec.externalIPs` and `status.loadBalancer.ingress[].ip`.
     pub external_ips: Vec<A>,
-    /// `hostIP` addresses, which apply only while the node has them.
+    /// The `hostIP` addresses of a host port. The rule applies to each only while the node has that address.
     pub host_ips: Vec<A>,
     pub port: u16,
     pub node_port: Option<u16>,
@@ -114,7 +115,8 @@ pub struct ServiceRule<A = Ipv4Addr> {
     pub external_local: bool,
     /// True for `internalTrafficPolicy: Local`.
     pub internal_local: bool,
-    /// The external IPs that, from outside this node, only `sources` may reach.
+    /// The external IPs that are restricted by `sources`. From outside this node, only those source ranges can reach
+    /// them.
     pub restricted_ips: Vec<A>,
     /// The external IPs that are not assigned to any host. Traffic to their other ports is rejected.
     pub service_only_ips: Vec<A>,
@@ -194,13 +196,13 @@ impl<A: Address> ServiceRules<A> {
         else {
             return self.rebuild(Desired::new(rules));
         };
-        let guards = desired.source_filters.clone();
+        let source_filters = desired.source_filters.clone();
         let difference = desired.update(rules);
         let (removed, added) = (&difference.removed, &difference.added);
         let needed = Chains::for_all(added.iter().filter_map(|(_, value)| value.chain()));
         if removed.len() + added.len() > MAX_BATCH_ELEMENTS
             || !chains.covers(&needed)
-            || guards != desired.source_filters
+            || source_filters != desired.source_filters
         {
             return self.rebuild(desired);
         }
@@ -226,10 +228,10 @@ impl<A: Address> ServiceRules<A> {
     }
 
     fn rebuild(&mut self, desired: Desired<A>) -> Result<SyncReport, NetworkError> {
-        let (elements, guards) = (&desired.elements, &desired.source_filters);
+        let (elements, source_filters) = (&desired.elements, &desired.source_filters);
         let chains = Chains::for_all(elements.values().filter_map(Value::chain));
         let apply = |affinity: &str| {
-            let script = table::script(&self.config, &chains, elements, guards, affinity);
+            let script = table::script(&self.config, &chains, elements, source_filters, affinity);
             nft::apply("the Service rules", &script)
         };
         let sticky = elements
@@ -268,28 +270,29 @@ impl<A: Address> ServiceRules<A> {
         report: &mut SyncReport,
     ) {
         let stale = |flow: &UdpFlow<A>| {
-            let front = |address| Front {
+            let front = |address| Frontend {
                 address,
                 protocol: Protocol::Udp,
                 port: flow.destination_port,
             };
-            let mut of = front(Some(flow.destination));
-            let is_service = elements.contains_key(&Key::Front(of))
-                || elements.contains_key(&Key::HostPort(of))
+            let mut frontend = front(Some(flow.destination));
+            let is_service = elements.contains_key(&Key::Frontend(frontend))
+                || elements.contains_key(&Key::HostPort(frontend))
                 || self.config.service_cidr.contains(flow.destination);
             if !is_service {
-                of = front(None);
+                frontend = front(None);
                 // A node port flow is either addressed to the node's IP or has been DNATed.
-                let is_own = flow.destination == self.config.node_ip
+                let is_node_port_flow = flow.destination == self.config.node_ip
                     || flow.destination != flow.reply_source;
-                if !is_own || !elements.contains_key(&Key::Front(of)) {
+                if !is_node_port_flow || !elements.contains_key(&Key::Frontend(frontend)) {
                     return false;
                 }
             }
             let reply_endpoint = Value::Endpoint(flow.reply_source, flow.reply_source_port);
-            let indexed = elements.range(Key::Endpoint(of, 0)..=Key::Endpoint(of, u32::MAX));
-            let marked =
-                elements.range(Key::MarkedEndpoint(of, 0)..=Key::MarkedEndpoint(of, u32::MAX));
+            let indexed =
+                elements.range(Key::Endpoint(frontend, 0)..=Key::Endpoint(frontend, u32::MAX));
+            let marked = elements
+                .range(Key::MarkedEndpoint(frontend, 0)..=Key::MarkedEndpoint(frontend, u32::MAX));
             indexed
                 .chain(marked)
                 .all(|(_, endpoint)| *endpoint != reply_endpoint)

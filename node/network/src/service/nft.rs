@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use crate::{Address, NetworkError};
 
 /// Applies an nft script as one atomic transaction.
-pub(crate) fn apply(what: &'static str, script: &str) -> Result<(), NetworkError> {
+pub(crate) fn apply(subject: &'static str, script: &str) -> Result<(), NetworkError> {
     let missing = |source| NetworkError::NftMissing { source };
     let mut child = Command::new("nft")
         .args(["-f", "-"])
@@ -23,7 +23,7 @@ pub(crate) fn apply(what: &'static str, script: &str) -> Result<(), NetworkError
     let output = child.wait_with_output().map_err(missing)?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(NetworkError::Nft { what, stderr });
+        return Err(NetworkError::Nft { subject, stderr });
     }
     written.map_err(missing)
 }

@@ -5,7 +5,7 @@ use std::fmt::{self, Write};
 use std::net::Ipv4Addr;
 
 use super::ServiceRulesConfig;
-use super::desired::{Front, Key, SourceFilter, Value};
+use super::desired::{Frontend, Key, SourceFilter, Value};
 use crate::intercept::PROBE_MARK;
 use crate::pod::{LINK_PREFIX, POD_GATEWAY};
 use crate::route::VXLAN_INTERFACE;
@@ -76,7 +76,7 @@ impl fmt::Display for Chain {
             Chain::Discard => formatter.write_str("discard"),
             Chain::Pick {
                 lookup,
-                selection: draw,
+                selection,
                 clients,
                 count,
             } => {
@@ -88,7 +88,7 @@ impl fmt::Display for Chain {
                     Clients::Masqueraded => "masquerade_",
                     Clients::NodeLocal => "own_",
                 })?;
-                match draw {
+                match selection {
                     Selection::Random => write!(formatter, "random_{count}"),
                     Selection::Sticky { timeout_s } => {
                         write!(formatter, "sticky_{timeout_s}s_{count}")
@@ -106,7 +106,7 @@ impl Chain {
             Chain::Discard => "drop".to_owned(),
             Chain::Pick {
                 lookup,
-                selection: draw,
+                selection,
                 clients,
                 count,
             } => {
@@ -131,7 +131,7 @@ impl Chain {
                         "node_port_marked",
                     ),
                 };
-                let Selection::Sticky { timeout_s } = draw else {
+                let Selection::Sticky { timeout_s } = selection else {
                     return format!(
                         "{first}{mark}dnat ip to {front} . numgen random mod {count} map @{endpoints}"
                     );
@@ -180,13 +180,13 @@ impl Chains {
         for chain in needed {
             if let Chain::Pick {
                 lookup,
-                selection: draw,
+                selection,
                 clients,
                 count,
             } = chain
             {
                 let ceiling = ceilings
-                    .entry((lookup, draw, clients))
+                    .entry((lookup, selection, clients))
                     .or_insert(MIN_CEILING);
                 *ceiling = (*ceiling).max(count.checked_next_power_of_two().unwrap_or(count));
             }
@@ -205,10 +205,10 @@ impl Chains {
     fn iter(&self) -> impl Iterator<Item = Chain> {
         self.ceilings
             .iter()
-            .flat_map(|((lookup, draw, clients), ceiling)| {
+            .flat_map(|((lookup, selection, clients), ceiling)| {
                 (1..=*ceiling).map(|count| Chain::Pick {
                     lookup: *lookup,
-                    selection: *draw,
+                    selection: *selection,
                     clients: *clients,
                     count,
                 })
@@ -221,7 +221,7 @@ pub(super) fn script<A: Address>(
     config: &ServiceRulesConfig<A>,
     chains: &Chains,
     elements: &BTreeMap<Key<A>, Value<A>>,
-    guards: &[SourceFilter<A>],
+    source_filters: &[SourceFilter<A>],
     affinity: &str,
 ) -> String {
     let ServiceRulesConfig {
@@ -287,13 +287,13 @@ pub(super) fn script<A: Address>(
         ("sole", "set", "type ipv4_addr"),
     ] {
         let _ = write!(script, "\t{kind} {name} {{\n\t\t{types}\n");
-        let mut of_map = elements
+        let mut map_elements = elements
             .iter()
             .filter(|(key, _)| key.map() == name)
             .peekable();
-        if of_map.peek().is_some() {
+        if map_elements.peek().is_some() {
             script.push_str("\t\telements = {");
-            for (key, value) in of_map {
+            for (key, value) in map_elements {
                 let _ = write!(script, " {},", ElementText(key, value));
             }
             script.push_str(" }\n");
@@ -311,7 +311,7 @@ pub(super) fn script<A: Address>(
         let _ = writeln!(script, "\t\telements = {{ {affinity} }}");
     }
     script.push_str("\t}\n");
-    let guarded = write_source_filters(&mut script, guards);
+    let guarded = write_source_filters(&mut script, source_filters);
     // Masquerade the node's own traffic, because other nodes may have no route back to its source address.
     let _ = write!(
         script,
@@ -328,8 +328,8 @@ pub(super) fn script<A: Address>(
     let is_ipv4 = A::FAMILY == Ipv4Addr::FAMILY;
     let unknown = match is_ipv4 {
         true => "forward priority 0",
-        // Reject IPv6 before routing, because unroutable packets never reach the `forward` hook and their sender would
-        // only learn of that late.
+        // For IPv6, reject before routing. Unroutable packets never reach the `forward` hook, so their sender would not
+        // get an immediate error.
         false => "prerouting priority -90",
     };
     let marked = format!("meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK}");
@@ -340,11 +340,13 @@ pub(super) fn script<A: Address>(
         false => String::new(),
     };
     let return_mark = format!("meta mark set meta mark | {:#x}", return_path::MARK);
-    // The peer routes replies through the tunnel only for pod addresses and this node's primary address.
+    // Match packets that enter the tunnel with another source address. The peer routes replies through the tunnel only
+    // for pod addresses and this node's primary address.
     let unroutable_source =
         format!("oifname \"{VXLAN_INTERFACE}\" ip saddr != {cluster_cidr} ip saddr != {node_ip}");
-    // The chain `pod_leaks` drops what would leave with a pod address: invalid packets bypass NAT, and packets for a
-    // deleted pod follow the default route.
+    // The chain `pod_leaks` drops packets that would leave the cluster network with a pod address. There are two
+    // causes: packets that conntrack considers invalid bypass NAT, and packets for a deleted pod follow the default
+    // route.
     let _ = write!(
         script,
         "\tchain dispatch {{
@@ -425,19 +427,22 @@ fn hash_affinity_keys(script: &str) -> String {
 ///
 /// Each protocol has its own sets. In an interval key, nft 1.0 would byte-swap the one-byte protocol field, which newer
 /// kernels reject.
-fn write_source_filters<A: Address>(script: &mut String, guards: &[SourceFilter<A>]) -> String {
+fn write_source_filters<A: Address>(
+    script: &mut String,
+    source_filters: &[SourceFilter<A>],
+) -> String {
     let mut by_protocol = BTreeMap::<_, (String, String)>::new();
-    for guard in guards {
-        let (guarded, allowed) = by_protocol.entry(guard.protocol.number()).or_default();
-        let frontend = format!("{} . {}", guard.address, guard.port);
+    for filter in source_filters {
+        let (guarded, allowed) = by_protocol.entry(filter.protocol.number()).or_default();
+        let frontend = format!("{} . {}", filter.address, filter.port);
         let _ = write!(guarded, " {frontend},");
         // The kernel rejects overlapping intervals, so omit CIDRs that are contained in others.
         let inner = |own: &Cidr<A>| {
             let wider =
                 |other: &&Cidr<A>| other.prefix() < own.prefix() && other.contains(own.network());
-            guard.sources.iter().any(|other| wider(&other))
+            filter.sources.iter().any(|other| wider(&other))
         };
-        let mut sources: Vec<Cidr<A>> = guard.sources.iter().map(Cidr::subnet).collect();
+        let mut sources: Vec<Cidr<A>> = filter.sources.iter().map(Cidr::subnet).collect();
         sources.retain(|own| !inner(own));
         sources.sort();
         sources.dedup();
@@ -464,7 +469,7 @@ fn write_chain(script: &mut String, chain: &Chain) {
     let _ = write!(script, "\tchain {chain} {{\n\t\t{}\n\t}}\n", chain.body());
 }
 
-impl<A: Address> fmt::Display for Front<A> {
+impl<A: Address> fmt::Display for Frontend<A> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(address) = self.address {
             write!(formatter, "{address} . ")?;
@@ -478,7 +483,7 @@ struct ElementText<'a, A>(&'a Key<A>, &'a Value<A>);
 impl<A: Address> fmt::Display for ElementText<'_, A> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Key::Front(front) | Key::HostPort(front) => write!(formatter, "{front}"),
+            Key::Frontend(front) | Key::HostPort(front) => write!(formatter, "{front}"),
             Key::Endpoint(front, number)
             | Key::AffinityMark(front, number)
             | Key::MarkedEndpoint(front, number) => {

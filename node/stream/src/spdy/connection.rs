@@ -364,7 +364,8 @@ impl FrameReader {
             }
             PING => {
                 let id = number(0)?;
-                // Even ping IDs belong to the server, which never sends pings.
+                // Echo only the client's pings, which have odd IDs. Even IDs are reserved for the server, which never
+                // sends pings.
                 if !id.is_multiple_of(2) {
                     self.put(Frame::Ping { id }).await;
                 }

@@ -193,7 +193,8 @@ async fn flow_control_starts_with_first_window_update() {
             .unwrap();
         assert!(matches!(client.receive().await, Received::Data(1, ..)));
     }
-    // The first update enables flow control, including for data already sent. The window is now 1 byte above -64 KiB.
+    // The first window update enables flow control, which also counts the data already sent. The stream's window is now
+    // 1 byte above -64 KiB, so sending blocks.
     client.numbers(WINDOW_UPDATE, &[1, 1]).await;
     client.numbers(PING, &[1]).await;
     assert_eq!(client.receive().await, Received::Ping(1));

@@ -122,8 +122,8 @@ impl Balancer {
                 return host;
             }
         }
-        // Every selection returned a host to avoid. Envoy uses the last one. Search for an acceptable host first,
-        // because retrying on the same host is pointless while another is available.
+        // Every selection returned a host to avoid. Envoy would use the last one. This proxy first searches for an
+        // acceptable host, because retrying on the same host is pointless while another is available.
         self.find_untried(state, context, rng).or(host)
     }
 
@@ -396,7 +396,7 @@ impl State {
             });
             return loads.choose(random(()));
         }
-        match self.view.loads.only() {
+        match self.view.loads.sole_priority() {
             Some(priority) => Some((priority, false)),
             None => self.view.loads.choose(random(())),
         }

@@ -66,22 +66,22 @@ impl Edf {
         #[allow(clippy::cast_precision_loss)]
         let share = |weight: f64| (weight * picks as f64 / sum).floor();
         let mut edf = Edf::default();
-        let mut taken = 0.0;
+        let mut total_picks = 0.0;
         for (index, weight) in weights.iter().enumerate() {
             let weight = weight.max(MIN_WEIGHT);
-            let own = share(weight);
-            taken += own;
-            edf.now = edf.now.max(own / weight);
+            let entry_picks = share(weight);
+            total_picks += entry_picks;
+            edf.now = edf.now.max(entry_picks / weight);
             edf.queue.push(EdfEntry {
-                deadline: (own + 1.0) / weight,
+                deadline: (entry_picks + 1.0) / weight,
                 order: edf.order,
                 index: u32::try_from(index).unwrap_or(u32::MAX),
             });
             edf.order += 1;
         }
-        // The remaining picks are fewer than the number of entries.
+        // Rounding down leaves fewer picks than there are entries. Perform these picks one by one.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-        for _ in taken as u64..picks {
+        for _ in total_picks as u64..picks {
             edf.next(|index| weights[index as usize]);
         }
         edf

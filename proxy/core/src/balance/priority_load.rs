@@ -33,7 +33,7 @@ impl PriorityLoads {
 
     /// Returns the priority whose healthy hosts receive all traffic, or `None` if the traffic is split.
     #[must_use]
-    pub fn only(&self) -> Option<usize> {
+    pub fn sole_priority(&self) -> Option<usize> {
         self.healthy.iter().position(|load| *load == 100)
     }
 }
@@ -85,26 +85,29 @@ impl PriorityHealth {
             let percent = (factor * part).checked_div(total).unwrap_or(0);
             u32::try_from(percent.min(100)).unwrap_or(100)
         };
-        let mut view = PriorityHealth::default();
+        let mut snapshot = PriorityHealth::default();
         for priority in &members.priorities {
             let counts = count(priority, members.weighted_priority_health);
-            view.health.push(availability(counts.healthy, counts.total));
-            view.degraded
+            snapshot
+                .health
+                .push(availability(counts.healthy, counts.total));
+            snapshot
+                .degraded
                 .push(availability(counts.degraded, counts.total));
         }
-        let total = total_availability(&view.health, &view.degraded);
-        view.loads = loads(&view.health, &view.degraded, total);
+        let total = total_availability(&snapshot.health, &snapshot.degraded);
+        snapshot.loads = loads(&snapshot.health, &snapshot.degraded, total);
         let threshold = common.panic_threshold.percent.clamp(0.0, 100.0).trunc();
-        view.panic = vec![false; members.priorities.len()];
+        snapshot.panic = vec![false; members.priorities.len()];
         if threshold > 0.0 && total == 0 {
-            view.total_panic(members);
+            snapshot.total_panic(members);
         } else if total != 100 {
             // No priority enters panic mode while the combined availability is 100%.
-            for (priority, panics) in members.priorities.iter().zip(&mut view.panic) {
+            for (priority, panics) in members.priorities.iter().zip(&mut snapshot.panic) {
                 *panics = is_panicking(priority, threshold);
             }
         }
-        view
+        snapshot
     }
 
     /// Handles the case in which no host is available: every priority uses all its hosts and receives load in
@@ -121,11 +124,11 @@ impl PriorityHealth {
         let mut remaining = 100u64;
         let mut first = None;
         for (index, priority) in members.priorities.iter().enumerate() {
-            let own = priority.hosts.len() as u64;
-            if own > 0 {
+            let amount = priority.hosts.len() as u64;
+            if amount > 0 {
                 first.get_or_insert(index);
             }
-            let load = 100 * own / hosts;
+            let load = 100 * amount / hosts;
             remaining -= load;
             self.loads.healthy[index] = u32::try_from(load).unwrap_or(100);
         }
@@ -185,8 +188,8 @@ fn loads(health: &[u32], degraded: &[u32], total: u32) -> PriorityLoads {
     let mut distribute = |availability: &[u32]| -> Vec<u32> {
         availability
             .iter()
-            .map(|own| {
-                let load = (own * 100 / total).min(remaining);
+            .map(|amount| {
+                let load = (amount * 100 / total).min(remaining);
                 remaining -= load;
                 load
             })
@@ -196,9 +199,9 @@ fn loads(health: &[u32], degraded: &[u32], total: u32) -> PriorityLoads {
     let mut degraded_loads = distribute(degraded);
     // The rounding remainder is assigned to the first available priority.
     if remaining > 0 {
-        if let Some(first) = health.iter().position(|own| *own > 0) {
+        if let Some(first) = health.iter().position(|amount| *amount > 0) {
             healthy[first] += remaining;
-        } else if let Some(first) = degraded.iter().position(|own| *own > 0) {
+        } else if let Some(first) = degraded.iter().position(|amount| *amount > 0) {
             degraded_loads[first] += remaining;
         }
     }

@@ -51,7 +51,7 @@ impl Ring {
             let mut copy = 0u64;
             while current < target {
                 text.truncate(base);
-                crate::text::number(copy, &mut text);
+                crate::decimal::push_number(copy, &mut text);
                 let hash = match settings.hash_function {
                     HashFunction::XxHash => XxHash64::oneshot(0, text.as_bytes()),
                     HashFunction::MurmurHash2 => murmur2(text.as_bytes(), MURMUR_SEED),

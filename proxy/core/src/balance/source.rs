@@ -19,8 +19,8 @@ pub(super) struct Source {
     rotation: u64,
 }
 
-/// Limit on the random starting position of a schedule. It covers any cycle of weights, and is small enough to keep
-/// deadlines exact.
+/// Upper bound of the random starting position of a schedule. The bound is larger than any cycle of weights, and small
+/// enough to keep the floating-point deadlines exact.
 pub(super) const MAX_INITIAL_PICKS: u64 = 1 << 20;
 
 impl Source {
@@ -152,7 +152,7 @@ fn slow_start_factor(slow: &SlowStart, age: std::time::Duration) -> f64 {
     if age >= slow.window {
         return 1.0;
     }
-    // Envoy counts whole milliseconds, at least one.
+    // Like Envoy, measure both durations in whole milliseconds, with a minimum of 1 ms.
     let age = age.as_millis().max(1);
     let window = slow.window.as_millis().max(1);
     #[allow(clippy::cast_precision_loss)]

@@ -29,7 +29,7 @@ pub enum LogFilter {
     Flags(Vec<Arc<str>>),
     /// A request header matches.
     Header(HeaderMatcher),
-    /// The filter does not match.
+    /// The nested filter does not match.
     Not(Box<LogFilter>),
     /// All filters match.
     All(Vec<LogFilter>),
@@ -47,12 +47,12 @@ impl LogFilter {
                 range.contains(&u64::try_from(it.as_millis()).unwrap_or(u64::MAX))
             }),
             LogFilter::Flags(_) if info.flags.is_empty() => false,
-            LogFilter::Flags(wanted) => {
+            LogFilter::Flags(expected_flags) => {
                 let flags = info.flags.to_string();
-                wanted.is_empty()
+                expected_flags.is_empty()
                     || flags
                         .split(',')
-                        .any(|flag| wanted.iter().any(|it| &**it == flag))
+                        .any(|flag| expected_flags.iter().any(|it| &**it == flag))
             }
             LogFilter::Header(matcher) => match info.request {
                 Some(head) => matches_header(matcher, head),
@@ -60,7 +60,7 @@ impl LogFilter {
             },
             LogFilter::Not(other) => !other.matches(info),
             LogFilter::All(all) => all.iter().all(|it| it.matches(info)),
-            LogFilter::OneOf(some) => some.iter().any(|it| it.matches(info)),
+            LogFilter::OneOf(filters) => filters.iter().any(|it| it.matches(info)),
         }
     }
 }

@@ -239,7 +239,8 @@ pub enum SubsetFallback {
     DefaultSubset,
 }
 
-/// The circuit breaker thresholds of one routing priority. A limit admits while current < max.
+/// The circuit breaker thresholds of one routing priority. Each limit admits new work while the current count is below
+/// the maximum.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Threshold {
     /// Maximum number of connections. Envoy's default is 1,024.
@@ -520,7 +521,8 @@ pub struct Cluster {
     pub tls: Option<Arc<UpstreamTls>>,
     /// TLS settings by endpoint labels. The first match applies, or `tls` if none matches.
     pub tls_matches: Vec<TransportMatch>,
-    /// Number of streams to preconnect for per incoming stream, for each host. 1 disables preconnecting.
+    /// Ratio of upstream stream capacity to incoming streams that each host's connection pool preconnects for. 1
+    /// disables preconnecting.
     pub per_upstream_preconnect_ratio: f64,
     /// For original destination clusters: a request header that can override the destination.
     pub original_dst_header: Option<Arc<str>>,

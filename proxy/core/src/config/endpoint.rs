@@ -27,10 +27,10 @@ impl Labels {
             .map(|(_, value)| &**value)
     }
 
-    /// Returns true if the subset labels include all of `wanted`.
+    /// Returns true if the subset labels include all of `required`.
     #[must_use]
-    pub fn contain(&self, wanted: &[(Arc<str>, Arc<str>)]) -> bool {
-        wanted
+    pub fn contains_all(&self, required: &[(Arc<str>, Arc<str>)]) -> bool {
+        required
             .iter()
             .all(|(key, value)| self.get(key) == Some(value))
     }

@@ -9,7 +9,7 @@ use super::matcher::StringMatcher;
 use crate::format::Format;
 use crate::metadata::{Metadata, MetadataMatcher};
 
-/// An external service that the proxy calls on its own behalf.
+/// An external service, such as an authorization server or a trace collector, that the proxy calls on its own behalf.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExternalService {
     /// The cluster of the service.
@@ -26,7 +26,7 @@ pub struct ExternalService {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Authorizer {
     /// The authorization service.
-    pub callee: ExternalService,
+    pub service: ExternalService,
     /// Settings for an HTTP authorization service. `None` selects gRPC.
     pub http: Option<HttpAuthorizer>,
     /// Limits the check to requests with matching dynamic metadata. `None` checks all requests.

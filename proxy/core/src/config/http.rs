@@ -212,7 +212,8 @@ pub enum HttpFilter {
     },
     /// The router filter, which is the last in the chain.
     Router(RouterFilter),
-    /// The name of a filter that needs no processing here, such as the stats, ALPN or metadata exchange filter.
+    /// A filter that has no effect in the filter chain of this proxy, such as the stats, ALPN or metadata exchange
+    /// filter. Only its name is kept.
     Other(Arc<str>),
 }
 

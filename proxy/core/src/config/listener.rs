@@ -88,8 +88,8 @@ pub struct PortRanges {
     count: u8,
 }
 
-/// Maximum number of port ranges that a listener can exempt from inspection. Further server-first ports of a pod are
-/// inspected with a timeout.
+/// Maximum number of port ranges that a listener can exempt from protocol inspection. If a pod has more server-first
+/// ports than fit, the remaining ports are inspected, subject to the listener filter timeout.
 const MAX_PORT_RANGES: usize = 16;
 
 impl PortRanges {

@@ -118,7 +118,7 @@ pub struct StringMatcher {
 /// A pattern that a request path must match.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PathMatch {
-    /// The path, including its query string, starts with this value.
+    /// The path without its query string starts with this value.
     Prefix(Arc<str>),
     /// The path without its query string equals this value.
     Exact(Arc<str>),

@@ -50,8 +50,8 @@ pub struct RetryPolicy {
     pub omit_canary_hosts: bool,
     /// Maximum number of times that host selection is repeated when a predicate rejects the host. Envoy's default is 1.
     pub host_selection_max_attempts: u32,
-    /// If set, retries avoid previously attempted priorities, and that set is updated after every this many attempts
-    /// (`envoy.retry_priorities.previous_priorities`).
+    /// If set to `n`, retries avoid previously attempted priorities, and the set of avoided priorities is updated every
+    /// `n` attempts (`envoy.retry_priorities.previous_priorities`).
     pub previous_priorities_update_frequency: Option<u32>,
 }
 

@@ -11,9 +11,9 @@ use crate::format::Format;
 pub struct Tracing {
     /// Sampling rate for requests that carry no sampling decision.
     pub sampling: Fraction,
-    /// Sampling rate for requests that request tracing through `x-client-trace-id`.
+    /// Sampling rate for requests in which the client forces tracing with the `x-client-trace-id` header.
     pub client_sampling: Fraction,
-    /// Overall sampling rate, applied after the other two.
+    /// Overall sampling rate, applied after `sampling` and `client_sampling`.
     pub overall_sampling: Fraction,
     /// Maximum length of the request path in a span.
     pub max_path_bytes: usize,
@@ -27,7 +27,7 @@ pub struct Tracing {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Collector {
     /// The cluster and call settings of the collector.
-    pub callee: ExternalService,
+    pub service: ExternalService,
     /// The path for OTLP over HTTP. `None` selects gRPC.
     pub http_path: Option<Arc<str>>,
     /// The service name of the spans. `None` uses that of the workload.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::connection::{Connection, Context};
 use super::effect::{Effect, Event};
-use super::path::{Normalised, Rules, normalise};
+use super::path::{NormalizationRules, Normalized, normalize};
 use super::reply::LocalReply;
 use super::{Exchange, Stage, Wait, hop};
 use crate::config::{HttpConnectionManager, RouteConfiguration, RouteSource};
@@ -49,18 +49,18 @@ impl Exchange {
             upgrade: arrival.upgrade,
             has_control_headers: arrival.has_control_headers,
             random_value,
-            began: context.now,
-            began_unix_nanos: context.unix_nanos,
+            started_at: context.now,
+            start_unix_nanos: context.unix_nanos,
             matched_route: None,
             needs_tls: false,
-            // A placeholder: the first filter is entered below.
+            // This stage is a placeholder until `run_filters` below enters the first filter.
             stage: Stage::Filter(0, Wait::Delay(Nanos::ZERO)),
             forwarding: None,
             request_ended: None,
-            response_began: None,
+            response_started_at: None,
             ended: None,
             last_activity: context.now,
-            idle: None,
+            idle_timeout: None,
             stream_deadline: None,
             request_deadline: (!hcm.request_timeout.is_zero() && !ended)
                 .then(|| context.now.after(hcm.request_timeout)),
@@ -158,25 +158,25 @@ impl Exchange {
             self.reply(LocalReply::new(400, "", "missing_host_header"), effects);
             return true;
         }
-        let rules = Rules {
+        let rules = NormalizationRules {
             normalize: hcm.normalize_path,
             merge_slashes: hcm.merge_slashes,
             escaped_slashes: hcm.escaped_slashes,
         };
-        match normalise(self.head.path.as_str(), rules) {
-            Normalised::Same => false,
-            Normalised::Changed(path) => {
+        match normalize(self.head.path.as_str(), rules) {
+            Normalized::Unchanged => false,
+            Normalized::Changed(path) => {
                 rewrite::set_path(&mut self.head, &path);
                 false
             }
-            Normalised::Redirect(path) => {
+            Normalized::Redirect(path) => {
                 self.reply(
                     LocalReply::new(307, "", "path_normalization_failed").location(path),
                     effects,
                 );
                 true
             }
-            Normalised::Rejected => {
+            Normalized::Rejected => {
                 self.reply(
                     LocalReply::new(400, "", "path_normalization_failed"),
                     effects,
@@ -239,9 +239,9 @@ impl Exchange {
             .matched_route
             .as_ref()
             .and_then(|matched| matched.forward());
-        self.idle = timeouts::stream_idle(hcm, forward);
+        self.idle_timeout = timeouts::stream_idle(hcm, forward);
         self.stream_deadline = timeouts::max_stream_duration(hcm, forward, &self.head)
-            .map(|max_duration| self.began.after(max_duration));
+            .map(|max_duration| self.started_at.after(max_duration));
     }
 
     /// Selects the route again after a filter has changed the request or its metadata.

@@ -112,7 +112,7 @@ impl Connection {
     }
 
     /// Returns the address of this host.
-    pub(super) fn own_address(&self) -> IpAddr {
+    pub(super) fn host_address(&self) -> IpAddr {
         self.node_address.unwrap_or(self.local.ip())
     }
 }

@@ -22,7 +22,8 @@ const RATE_LIMITED: HeaderName = HeaderName::from_static("x-envoy-ratelimited");
 /// The gRPC status code RESOURCE_EXHAUSTED.
 const RESOURCE_EXHAUSTED: u32 = 8;
 
-/// Maximum number of per-connection rate limit states on one connection: as many limits as a filter chain may have.
+/// Maximum number of per-connection rate limit states that one connection keeps. It equals the number of rate limits
+/// that a filter chain may have.
 const MAX_LIMITS_PER_CONNECTION: usize = 16;
 
 /// The result of running a filter.

@@ -56,7 +56,7 @@ const CONTROL_HEADER_PREFIXES: [&str; 11] = [
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PresentHeaders {
     /// A hop-by-hop header is present.
-    hop: bool,
+    hop_by_hop: bool,
     forwarded_for: bool,
     forwarded_proto: bool,
     client_cert: bool,
@@ -71,7 +71,7 @@ impl PresentHeaders {
         let mut present = PresentHeaders::default();
         for name in headers.keys() {
             if *name == CONNECTION || *name == UPGRADE || *name == TRANSFER_ENCODING {
-                present.hop = true;
+                present.hop_by_hop = true;
             } else if *name == TE {
                 present.te = true;
             } else {
@@ -92,7 +92,7 @@ impl PresentHeaders {
                         }
                     }
                 } else if name == "keep-alive" || name == "proxy-connection" {
-                    present.hop = true;
+                    present.hop_by_hop = true;
                 }
             }
         }
@@ -124,7 +124,7 @@ pub(super) fn mutate_request_headers(
     let headers = &mut head.headers;
     let present = PresentHeaders::of(headers);
     let mut upgrade = None;
-    if present.hop {
+    if present.hop_by_hop {
         remove_connection_headers(headers);
         upgrade = upgrade_of(headers);
         let upgrades = upgrade.is_some();
@@ -140,8 +140,8 @@ pub(super) fn mutate_request_headers(
     }
     let scheme = HeaderValue::from_static(if connection.tls { "https" } else { "http" });
     let hops = hcm.xff_num_trusted_hops as usize;
-    let (address, single) = if hcm.use_remote_address {
-        let single = !present.forwarded_for;
+    let (address, is_single_hop) = if hcm.use_remote_address {
+        let is_single_hop = !present.forwarded_for;
         let trusted = match hops.checked_sub(1) {
             Some(skip) => last_forwarded(headers, skip).map(|(address, _)| address),
             None => None,
@@ -152,10 +152,13 @@ pub(super) fn mutate_request_headers(
         if hops == 0 || !present.forwarded_proto {
             headers.insert(FORWARDED_PROTO, scheme.clone());
         }
-        (Some(trusted.unwrap_or(connection.remote.ip())), single)
+        (
+            Some(trusted.unwrap_or(connection.remote.ip())),
+            is_single_hop,
+        )
     } else if present.forwarded_for {
         match last_forwarded(headers, hops) {
-            Some((address, single)) => (Some(address), single),
+            Some((address, is_single_hop)) => (Some(address), is_single_hop),
             None => (None, false),
         }
     } else {
@@ -180,7 +183,7 @@ pub(super) fn mutate_request_headers(
         let scheme = if https { "https" } else { "http" };
         headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme));
     }
-    let internal = single
+    let internal = is_single_hop
         && address.is_some_and(|address| {
             hcm.internal_addresses
                 .iter()
@@ -239,7 +242,7 @@ pub(super) fn mutate_response_headers(
     headers: &mut Headers,
 ) {
     let hcm = &*connection.hcm;
-    if PresentHeaders::of(headers).hop {
+    if PresentHeaders::of(headers).hop_by_hop {
         remove_connection_headers(headers);
         let upgrades = upgrade_of(&request.headers).is_some() && upgrade_of(headers).is_some();
         headers.remove_all(|name| is_hop_by_hop(name) || (!upgrades && name == CONNECTION));
@@ -278,11 +281,11 @@ fn remove_connection_headers(headers: &mut Headers) {
     if headers.get_all(CONNECTION).all(|it| it == "keep-alive") {
         return;
     }
-    let Some(named) = crate::head::joined(headers, &CONNECTION) else {
+    let Some(listed) = crate::head::joined(headers, &CONNECTION) else {
         return;
     };
-    let named = named.to_ascii_lowercase();
-    for name in named.split(',').map(str::trim_ascii) {
+    let listed = listed.to_ascii_lowercase();
+    for name in listed.split(',').map(str::trim_ascii) {
         match name {
             // These options have their own semantics and are handled elsewhere.
             "" | "close" | "connection" | "http2-settings" | "keep-alive" | "te" | "upgrade" => {}
@@ -294,12 +297,12 @@ fn remove_connection_headers(headers: &mut Headers) {
 /// Returns the value of the `upgrade` header if the `connection` header lists `upgrade`.
 fn upgrade_of(headers: &Headers) -> Option<Box<str>> {
     let protocol = headers.get(UPGRADE)?.to_str().ok()?;
-    let named = headers
+    let listed = headers
         .get_all(CONNECTION)
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .any(|token| token.trim().eq_ignore_ascii_case("upgrade"));
-    named.then(|| protocol.into())
+    listed.then(|| protocol.into())
 }
 
 /// Reduces the `te` header to `trailers`, the only value that may be forwarded, or removes it.
@@ -330,15 +333,15 @@ fn last_forwarded(headers: &Headers, skip: usize) -> Option<(IpAddr, bool)> {
 fn append_forwarded_for(headers: &mut Headers, connection: &Connection) {
     let remote = connection.remote.ip();
     // A loopback client is recorded with the address of this host.
-    let own = if remote.is_loopback() {
-        connection.own_address()
+    let entry = if remote.is_loopback() {
+        connection.host_address()
     } else {
         remote
     };
     let name = FORWARDED_FOR;
     let text = match crate::head::joined(headers, &name) {
-        Some(before) if !before.is_empty() => format!("{before},{own}"),
-        _ => own.to_string(),
+        Some(before) if !before.is_empty() => format!("{before},{entry}"),
+        _ => entry.to_string(),
     };
     if let Ok(value) = HeaderValue::from_str(&text) {
         headers.insert(FORWARDED_FOR, value);
@@ -359,23 +362,24 @@ fn append_via(headers: &mut Headers, via: Option<&str>) {
 }
 
 fn client_certificate(connection: &Connection, headers: &mut Headers) {
-    let own = connection.peer_certificate.as_ref();
-    match (connection.hcm.forward_client_cert, own) {
+    let entry = connection.peer_certificate.as_ref();
+    match (connection.hcm.forward_client_cert, entry) {
         (ForwardClientCert::AlwaysForwardOnly, _) | (ForwardClientCert::ForwardOnly, Some(_)) => {}
-        (ForwardClientCert::AppendForward, Some(own)) => {
+        (ForwardClientCert::AppendForward, Some(entry)) => {
             let name = CLIENT_CERT;
             let both = crate::head::joined(headers, &name)
                 .and_then(|before| {
-                    own.forwarded
+                    entry
+                        .forwarded
                         .to_str()
                         .ok()
-                        .map(|own| format!("{before},{own}"))
+                        .map(|entry| format!("{before},{entry}"))
                 })
                 .and_then(|both| HeaderValue::from_str(&both).ok());
-            headers.insert(CLIENT_CERT, both.unwrap_or_else(|| own.forwarded.clone()));
+            headers.insert(CLIENT_CERT, both.unwrap_or_else(|| entry.forwarded.clone()));
         }
-        (ForwardClientCert::SanitizeSet, Some(own)) => {
-            headers.insert(CLIENT_CERT, own.forwarded.clone());
+        (ForwardClientCert::SanitizeSet, Some(entry)) => {
+            headers.insert(CLIENT_CERT, entry.forwarded.clone());
         }
         _ => drop(headers.remove(&CLIENT_CERT)),
     }

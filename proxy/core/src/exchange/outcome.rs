@@ -36,7 +36,7 @@ impl Exchange {
             flags: self.flags,
             is_local_reply: self.is_local_reply,
             attempts: self.attempts(),
-            duration: self.ended.unwrap_or(now).since(self.began),
+            duration: self.ended.unwrap_or(now).since(self.started_at),
         }
     }
 
@@ -70,13 +70,15 @@ impl Exchange {
             response_code_details: text(&self.details),
             flags: self.flags,
             protocol: Some(connection.protocol.text()),
-            start_unix_nanos: self.began_unix_nanos,
-            duration: self.ended.map(|ended| ended.since(self.began)),
-            request_duration: self.request_ended.map(|ended| ended.since(self.began)),
-            response_duration: self.response_began.map(|began| began.since(self.began)),
+            start_unix_nanos: self.start_unix_nanos,
+            duration: self.ended.map(|ended| ended.since(self.started_at)),
+            request_duration: self.request_ended.map(|ended| ended.since(self.started_at)),
+            response_duration: self
+                .response_started_at
+                .map(|began| began.since(self.started_at)),
             response_tx_duration: self
                 .ended
-                .zip(self.response_began)
+                .zip(self.response_started_at)
                 .map(|(ended, began)| ended.since(began)),
             upstream_host: self.host().map(|host| host.address),
             upstream_cluster: self.upstream_cluster(),

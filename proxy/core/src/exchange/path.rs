@@ -4,9 +4,9 @@ use crate::config::EscapedSlashes;
 
 /// The result of normalizing a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Normalised {
+pub(super) enum Normalized {
     /// The path is unchanged.
-    Same,
+    Unchanged,
     /// The path is replaced by this one.
     Changed(String),
     /// The client is redirected to this path.
@@ -17,14 +17,14 @@ pub(super) enum Normalised {
 
 /// The path normalization settings of the connection manager.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rules {
+pub(super) struct NormalizationRules {
     pub normalize: bool,
     pub merge_slashes: bool,
     pub escaped_slashes: EscapedSlashes,
 }
 
 /// Normalizes the path of a request target. The query string is left unchanged.
-pub(super) fn normalise(target: &str, rules: Rules) -> Normalised {
+pub(super) fn normalize(target: &str, rules: NormalizationRules) -> Normalized {
     let (path, query) = match target.split_once('?') {
         Some((path, query)) => (path, Some(query)),
         None => (target, None),
@@ -35,7 +35,7 @@ pub(super) fn normalise(target: &str, rules: Rules) -> Normalised {
     if has_escaped {
         match rules.escaped_slashes {
             EscapedSlashes::Keep => {}
-            EscapedSlashes::Reject => return Normalised::Rejected,
+            EscapedSlashes::Reject => return Normalized::Rejected,
             EscapedSlashes::UnescapeAndForward => next = unescape_slashes(&next),
             EscapedSlashes::UnescapeAndRedirect => {
                 next = unescape_slashes(&next);
@@ -46,23 +46,23 @@ pub(super) fn normalise(target: &str, rules: Rules) -> Normalised {
     if rules.normalize {
         match canonical(&next) {
             Some(path) => next = path,
-            None => return Normalised::Rejected,
+            None => return Normalized::Rejected,
         }
     }
     if rules.merge_slashes {
         next = merge_slashes(&next);
     }
     if next == path {
-        return Normalised::Same;
+        return Normalized::Unchanged;
     }
     if let Some(query) = query {
         next.push('?');
         next.push_str(query);
     }
     if redirect {
-        Normalised::Redirect(next)
+        Normalized::Redirect(next)
     } else {
-        Normalised::Changed(next)
+        Normalized::Changed(next)
     }
 }
 

@@ -76,7 +76,8 @@ impl LocalReply {
         self
     }
 
-    /// Sets flags that Envoy adds only after building the reply, so its headers do not reflect them.
+    /// Sets response flags that Envoy adds only after it has built the reply. They appear in logs, but not in the
+    /// reply's headers.
     pub fn late_flags(mut self, flags: Flags) -> LocalReply {
         self.late_flags = flags;
         self
@@ -150,7 +151,7 @@ impl Exchange {
         self.status = Some(reply.status.as_u16());
         self.is_local_reply = true;
         let now = self.last_activity;
-        self.response_began = Some(now);
+        self.response_started_at = Some(now);
         self.finish(now);
         effects.push(Effect::Reply(reply));
     }
@@ -220,13 +221,13 @@ impl Exchange {
         flags: Flags,
     ) {
         let is_match = |mapper: &&crate::config::LocalReplyMapper| {
-            let shown = flags.to_string();
+            let flag_names = flags.to_string();
             (mapper.statuses.is_empty() || mapper.statuses.contains(status))
                 && (mapper.flags.is_empty()
                     || mapper
                         .flags
                         .iter()
-                        .any(|flag| shown.split(',').any(|own| own == &**flag)))
+                        .any(|flag| flag_names.split(',').any(|explicit| explicit == &**flag)))
         };
         let hcm = &*self.connection.hcm;
         let Some(mapper) = hcm.local_replies.iter().find(is_match) else {
@@ -278,9 +279,9 @@ impl Exchange {
     }
 }
 
-fn grpc_headers(headers: &mut Headers, status: u16, body: &[u8], own: Option<u32>) {
+fn grpc_headers(headers: &mut Headers, status: u16, body: &[u8], explicit: Option<u32>) {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    let code = own.unwrap_or_else(|| http_to_grpc(status));
+    let code = explicit.unwrap_or_else(|| http_to_grpc(status));
     headers.insert(GRPC_STATUS, HeaderValue::from(code));
     if !body.is_empty() {
         let text = String::from_utf8_lossy(body);
@@ -291,7 +292,7 @@ fn grpc_headers(headers: &mut Headers, status: u16, body: &[u8], own: Option<u32
     }
 }
 
-/// The gRPC status that an HTTP status stands for (gRPC's `http-grpc-status-mapping`).
+/// Maps an HTTP status to a gRPC status, following gRPC's `http-grpc-status-mapping` document.
 fn http_to_grpc(status: u16) -> u32 {
     match status {
         400 => 13,

@@ -91,7 +91,7 @@ impl Exchange {
         self.status = Some(status);
         self.grpc_status = grpc;
         self.details = Cow::Borrowed("via_upstream");
-        self.response_began = Some(context.now);
+        self.response_started_at = Some(context.now);
         self.stage = Stage::Streaming;
         if let Some(forwarding) = &mut self.forwarding {
             // Nothing can be retried from here on, so release the retry state and its circuit breaker permit.
@@ -102,7 +102,7 @@ impl Exchange {
                 head.headers.append(SET_COOKIE, cookie);
             }
             if let Some(current) = &mut forwarding.current {
-                current.per_try = None;
+                current.per_try_deadline = None;
             }
         }
         if let Some(ended) = self.request_ended

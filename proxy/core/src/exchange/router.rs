@@ -58,7 +58,7 @@ impl Exchange {
                     effects,
                 );
             }
-            // Envoy treats this as a route to a cluster with an empty name.
+            // Envoy treats a non-forwarding action as a route to a cluster with an empty name.
             RouteAction::NonForwarding => self.reply(
                 LocalReply::new(503, "", "cluster_not_found").flags(Flags::NO_CLUSTER_FOUND),
                 effects,
@@ -103,13 +103,13 @@ impl Exchange {
             attempts: 0,
             current: None,
             last_host: None,
-            global: None,
+            route_deadline: None,
             set_cookies,
             buffers_body: false,
             cluster,
             name,
         }));
-        if self.drops_overload(context, effects) {
+        if self.maybe_drop_overload(context, effects) {
             return;
         }
         let Some(host) = self.choose(context) else {
@@ -124,7 +124,11 @@ impl Exchange {
 
     /// Rejects the fraction of requests that the control plane configured in `drop_overloads`. Returns true if this
     /// request was dropped.
-    fn drops_overload(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) -> bool {
+    fn maybe_drop_overload(
+        &mut self,
+        context: &mut Context<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
         let Some(cluster) = self.cluster().cloned() else {
             return false;
         };
@@ -208,7 +212,7 @@ impl Exchange {
                 protocol: Some(connection.protocol.text()),
                 requested_server_name: connection.server_name.as_deref(),
                 route_name: Some(&matched.route().name),
-                start_unix_nanos: self.began_unix_nanos,
+                start_unix_nanos: self.start_unix_nanos,
                 connection_id: Some(connection.id),
                 filter_chain_name: Some(&connection.filter_chain),
                 flags: self.flags,
@@ -267,8 +271,10 @@ impl Exchange {
             }
             head.headers
                 .insert(INTERNAL, HeaderValue::from_static("true"));
-            if let Ok(own) = HeaderValue::from_str(&self.connection.own_address().to_string()) {
-                head.headers.append(FORWARDED_FOR, own);
+            if let Ok(host_address) =
+                HeaderValue::from_str(&self.connection.host_address().to_string())
+            {
+                head.headers.append(FORWARDED_FOR, host_address);
             }
             let timeout = self
                 .forwarding
@@ -346,8 +352,8 @@ impl Exchange {
             host: host.clone(),
             lease: None,
             attached_at: None,
-            per_try: None,
-            stream: None,
+            per_try_deadline: None,
+            stream_deadline: None,
             last_activity: context.now,
         });
         self.stage = Stage::Waiting;
@@ -377,11 +383,11 @@ impl Exchange {
         };
         current.lease = Some(lease);
         current.attached_at = Some(context.now);
-        current.stream = timeouts
+        current.stream_deadline = timeouts
             .upstream_stream
             .map(|timeout| context.now.after(timeout));
         if ended {
-            current.per_try = timeouts.per_try.map(|timeout| context.now.after(timeout));
+            current.per_try_deadline = timeouts.per_try.map(|timeout| context.now.after(timeout));
         }
         let host = current.host.clone();
         forwarding.last_host = Some(host.clone());
@@ -407,11 +413,11 @@ impl Exchange {
         let Some(current) = &mut forwarding.current else {
             return;
         };
-        if forwarding.global.is_none() {
-            forwarding.global = timeouts.global.map(|timeout| ended.after(timeout));
+        if forwarding.route_deadline.is_none() {
+            forwarding.route_deadline = timeouts.global.map(|timeout| ended.after(timeout));
         }
-        if current.attached_at.is_some() && current.per_try.is_none() {
-            current.per_try = timeouts.per_try.map(|timeout| now.after(timeout));
+        if current.attached_at.is_some() && current.per_try_deadline.is_none() {
+            current.per_try_deadline = timeouts.per_try.map(|timeout| now.after(timeout));
         }
     }
 
@@ -436,7 +442,7 @@ impl Exchange {
         drop(current);
         if reason != ResetReason::Overflow {
             forwarding.last_host = Some(host.clone());
-            host_failed(&host);
+            count_host_error(&host);
             let change =
                 forwarding
                     .cluster
@@ -469,18 +475,18 @@ impl Exchange {
             "upstream connect error or disconnect/reset before headers. {retried}reset reason: {}",
             reason.text()
         );
-        let when = if streaming {
+        let details_prefix = if streaming {
             "upstream_reset_after_response_started"
         } else {
             "upstream_reset_before_response_started"
         };
-        let more = if detail.is_empty() {
+        let detail_suffix = if detail.is_empty() {
             String::new()
         } else {
             format!("|{detail}")
         };
-        let details =
-            format!("{when}{{{}{more}}}", reason.text()).replace(char::is_whitespace, "_");
+        let details = format!("{details_prefix}{{{}{detail_suffix}}}", reason.text())
+            .replace(char::is_whitespace, "_");
         if !detail.is_empty() {
             self.transport_failure = Some(detail.replace(char::is_whitespace, "_").into());
         }
@@ -595,7 +601,7 @@ impl Exchange {
     }
 }
 
-fn host_failed(host: &crate::upstream::Host) {
+fn count_host_error(host: &crate::upstream::Host) {
     ClusterStats::inc(&host.totals.errors);
 }
 

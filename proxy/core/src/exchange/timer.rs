@@ -49,16 +49,16 @@ impl Exchange {
     }
 
     fn idle_deadline(&self) -> Option<Nanos> {
-        self.idle.map(|idle| self.last_activity.after(idle))
+        self.idle_timeout.map(|idle| self.last_activity.after(idle))
     }
 
     fn attempt_deadline(&self) -> Option<Nanos> {
         let forwarding = self.forwarding.as_ref()?;
         let current = forwarding.current.as_ref();
         [
-            forwarding.global,
-            current.and_then(|current| current.per_try),
-            current.and_then(|current| current.stream),
+            forwarding.route_deadline,
+            current.and_then(|current| current.per_try_deadline),
+            current.and_then(|current| current.stream_deadline),
             self.per_try_idle_deadline(),
         ]
         .into_iter()
@@ -126,15 +126,15 @@ impl Exchange {
             return;
         };
         let current = forwarding.current.as_ref();
-        if due(forwarding.global) {
+        if due(forwarding.route_deadline) {
             self.global_timeout(context, effects);
         } else if let Stage::Backoff(until) = self.stage {
             if until <= now {
                 self.start_retry(context, effects);
             }
-        } else if due(current.and_then(|current| current.stream)) {
+        } else if due(current.and_then(|current| current.stream_deadline)) {
             self.on_max_stream_duration(context, effects);
-        } else if due(current.and_then(|current| current.per_try)) {
+        } else if due(current.and_then(|current| current.per_try_deadline)) {
             ClusterStats::inc(&forwarding.cluster.stats.upstream_rq_per_try_timeout);
             self.attempt_timeout("upstream_per_try_timeout", context, effects);
         } else if due(self.per_try_idle_deadline()) {
@@ -181,7 +181,7 @@ impl Exchange {
             ClusterStats::inc(&forwarding.cluster.stats.upstream_rq_timeout);
             if let Some(current) = &forwarding.current {
                 ClusterStats::inc(&current.host.totals.timeouts);
-                // Outlier detection does not blame a host that was never reached or that has started to respond.
+                // Report the timeout to outlier detection only if the host was reached and has not started to respond.
                 if waiting && current.lease.is_some() {
                     let change = forwarding.cluster.report(
                         &current.host,

@@ -241,7 +241,7 @@ impl Operator {
             }
             Operator::Response(name, other) => {
                 if &**name == ":status" {
-                    return number(info.response_code, out);
+                    return write_display(info.response_code, out);
                 }
                 text(header(info.response, name, other.as_deref()), out)
             }
@@ -256,50 +256,52 @@ impl Operator {
             Operator::RequestDuration => millis(info.request_duration, out),
             Operator::ResponseDuration => millis(info.response_duration, out),
             Operator::ResponseTxDuration => millis(info.response_tx_duration, out),
-            Operator::BytesReceived => number(Some(info.bytes_received), out),
-            Operator::BytesSent => number(Some(info.bytes_sent), out),
+            Operator::BytesReceived => write_display(Some(info.bytes_received), out),
+            Operator::BytesSent => write_display(Some(info.bytes_sent), out),
             Operator::Protocol => text(info.protocol, out),
-            Operator::ResponseCode => number(Some(info.response_code.unwrap_or(0)), out),
+            Operator::ResponseCode => write_display(Some(info.response_code.unwrap_or(0)), out),
             Operator::ResponseCodeDetails => text(info.response_code_details, out),
             Operator::ConnectionTerminationDetails => {
                 text(info.connection_termination_details, out)
             }
             Operator::ResponseFlags => flags(info.flags, false, out),
             Operator::ResponseFlagsLong => flags(info.flags, true, out),
-            Operator::UpstreamHost => number(info.upstream_host, out),
-            Operator::UpstreamHostIp => number(info.upstream_host.map(|host| host.ip()), out),
+            Operator::UpstreamHost => write_display(info.upstream_host, out),
+            Operator::UpstreamHostIp => {
+                write_display(info.upstream_host.map(|host| host.ip()), out)
+            }
             Operator::UpstreamCluster => text(info.upstream_cluster, out),
-            Operator::UpstreamLocalAddress => number(info.upstream_local_address, out),
+            Operator::UpstreamLocalAddress => write_display(info.upstream_local_address, out),
             Operator::UpstreamTransportFailureReason => {
                 text(info.upstream_transport_failure_reason, out)
             }
-            Operator::UpstreamAttempts => number(Some(info.upstream_attempts), out),
-            Operator::DownstreamRemoteAddress => number(info.downstream_remote_address, out),
+            Operator::UpstreamAttempts => write_display(Some(info.upstream_attempts), out),
+            Operator::DownstreamRemoteAddress => write_display(info.downstream_remote_address, out),
             Operator::DownstreamRemoteIp => {
-                number(info.downstream_remote_address.map(|peer| peer.ip()), out)
+                write_display(info.downstream_remote_address.map(|peer| peer.ip()), out)
             }
             Operator::DownstreamRemotePort => {
-                number(info.downstream_remote_address.map(|peer| peer.port()), out)
+                write_display(info.downstream_remote_address.map(|peer| peer.port()), out)
             }
             Operator::DownstreamDirectRemoteAddress => {
-                number(info.downstream_direct_remote_address, out)
+                write_display(info.downstream_direct_remote_address, out)
             }
-            Operator::DownstreamDirectRemoteIp => number(
+            Operator::DownstreamDirectRemoteIp => write_display(
                 info.downstream_direct_remote_address.map(|peer| peer.ip()),
                 out,
             ),
-            Operator::DownstreamLocalAddress => number(info.downstream_local_address, out),
+            Operator::DownstreamLocalAddress => write_display(info.downstream_local_address, out),
             Operator::DownstreamLocalIp => {
-                number(info.downstream_local_address.map(|local| local.ip()), out)
+                write_display(info.downstream_local_address.map(|local| local.ip()), out)
             }
             Operator::DownstreamLocalPort => {
-                number(info.downstream_local_address.map(|local| local.port()), out)
+                write_display(info.downstream_local_address.map(|local| local.port()), out)
             }
             Operator::RequestedServerName => text(info.requested_server_name, out),
             Operator::RouteName => text(info.route_name, out),
             Operator::FilterChainName => text(info.filter_chain_name, out),
             Operator::Hostname => text(info.hostname, out),
-            Operator::ConnectionId => number(info.connection_id, out),
+            Operator::ConnectionId => write_display(info.connection_id, out),
             Operator::StreamId => text(info.stream_id, out),
             Operator::GrpcStatus(as_number) => grpc_status(info, *as_number, out),
             Operator::LocalReplyBody => text(info.local_reply_body, out),
@@ -310,11 +312,11 @@ impl Operator {
                     Some(serde_json::Value::String(value)) if !value.contains(char::is_control) => {
                         text(Some(value), out)
                     }
-                    other => number(other, out),
+                    other => write_display(other, out),
                 }
             }
             Operator::PeerIdentity => text(info.peer_identity, out),
-            Operator::Trace => number(info.trace.map(|it| format!("{it:032x}")), out),
+            Operator::Trace => write_display(info.trace.map(|it| format!("{it:032x}")), out),
             Operator::Absent(_) => false,
         }
     }
@@ -330,7 +332,7 @@ fn text(value: Option<&str>, out: &mut String) -> bool {
     }
 }
 
-fn number(value: Option<impl std::fmt::Display>, out: &mut String) -> bool {
+fn write_display(value: Option<impl std::fmt::Display>, out: &mut String) -> bool {
     match value {
         Some(value) => {
             put(out, value);
@@ -341,7 +343,7 @@ fn number(value: Option<impl std::fmt::Display>, out: &mut String) -> bool {
 }
 
 fn millis(value: Option<Duration>, out: &mut String) -> bool {
-    number(value.map(|value| value.as_millis()), out)
+    write_display(value.map(|value| value.as_millis()), out)
 }
 
 fn flags(flags: Flags, long: bool, out: &mut String) -> bool {

@@ -171,8 +171,8 @@ impl Monitor {
     /// Decrements the ejection time multiplier. Sweeps call this for hosts that are not ejected, and it takes effect
     /// once `interval` has passed since the last un-ejection.
     pub(super) fn decrease_backoff(&self, now: Nanos, interval: Duration) {
-        let returned = Nanos(self.unejected_at.load(Ordering::Relaxed));
-        if returned == Nanos::ZERO || now.since(returned) < interval {
+        let unejected_at = Nanos(self.unejected_at.load(Ordering::Relaxed));
+        if unejected_at == Nanos::ZERO || now.since(unejected_at) < interval {
             return;
         }
         let multiplier = self.backoff.load(Ordering::Relaxed);

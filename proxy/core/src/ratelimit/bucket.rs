@@ -137,7 +137,9 @@ impl State {
         let existing = self
             .wildcards
             .iter()
-            .position(|(of, own, _)| *of == index && own == entries);
+            .position(|(descriptor_index, bucket_entries, _)| {
+                *descriptor_index == index && bucket_entries == entries
+            });
         let entry = match existing {
             Some(position) => self.wildcards.remove(position),
             None => {

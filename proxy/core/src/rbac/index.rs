@@ -64,7 +64,7 @@ impl Index {
         let mut by_key = BTreeMap::<IndexKey, Vec<usize>>::new();
         for (number, policy) in policies.iter().enumerate() {
             let sides = [&policy.permissions, &policy.principals].into_iter();
-            let Some(keys) = uses.rarest(sides.filter_map(|side| uses.of_any(side))) else {
+            let Some(keys) = uses.rarest(sides.filter_map(|side| uses.keys_for_any(side))) else {
                 index.unindexed.push(number);
                 continue;
             };
@@ -112,8 +112,8 @@ impl Index {
     }
 }
 
-/// Returns the entries that are a prefix of `text`, longest first. All of them are prefixes of the last entry that
-/// sorts at or before `text`.
+/// Returns the indexes of the entries whose prefix is a prefix of `text`, longest first. Each such prefix is also a
+/// prefix of the last entry that sorts at or before `text`, so the search follows the `parent` links from that entry.
 fn matching_prefixes(entries: &[Entry], text: &str) -> impl Iterator<Item = usize> {
     let before = entries.partition_point(|entry| entry.prefix.as_str() <= text);
     std::iter::successors(before.checked_sub(1), move |at| entries[*at].parent)
@@ -176,16 +176,16 @@ impl KeyCounts {
 
     /// Returns index keys of which at least one matches whenever `condition` does, or `None` if the condition cannot be
     /// indexed.
-    fn of(&self, condition: &AccessMatch) -> Option<Vec<IndexKey>> {
+    fn keys_for(&self, condition: &AccessMatch) -> Option<Vec<IndexKey>> {
         match condition {
-            AccessMatch::All(all) => self.rarest(all.iter().filter_map(|it| self.of(it))),
-            AccessMatch::OneOf(some) => self.of_any(some),
+            AccessMatch::All(all) => self.rarest(all.iter().filter_map(|it| self.keys_for(it))),
+            AccessMatch::OneOf(conditions) => self.keys_for_any(conditions),
             single => index_keys(single),
         }
     }
 
-    fn of_any(&self, some: &[AccessMatch]) -> Option<Vec<IndexKey>> {
-        let each: Option<Vec<_>> = some.iter().map(|it| self.of(it)).collect();
+    fn keys_for_any(&self, conditions: &[AccessMatch]) -> Option<Vec<IndexKey>> {
+        let each: Option<Vec<_>> = conditions.iter().map(|it| self.keys_for(it)).collect();
         Some(each?.concat())
     }
 
@@ -253,8 +253,9 @@ fn value_prefixes(condition: &ValueMatch) -> Option<Vec<&str>> {
     match condition {
         ValueMatch::String(matcher) => Some(vec![matcher_prefix(matcher)?]),
         ValueMatch::Element(element) => value_prefixes(element),
-        ValueMatch::OneOf(some) => Some(
-            some.iter()
+        ValueMatch::OneOf(conditions) => Some(
+            conditions
+                .iter()
                 .map(value_prefixes)
                 .collect::<Option<Vec<_>>>()?
                 .concat(),

@@ -165,7 +165,7 @@ pub(crate) fn grpc_status(headers: &Headers) -> Option<u64> {
     headers
         .get("grpc-status")
         .and_then(|value| value.to_str().ok())
-        .and_then(crate::text::parse_number)
+        .and_then(crate::decimal::parse_number)
 }
 
 /// Returns the HTTP status that a gRPC status counts as in outlier detection.

@@ -96,7 +96,7 @@ pub fn find_with(
                     .random_value_header
                     .as_ref()
                     .and_then(|name| head.headers.get(name)?.to_str().ok())
-                    .and_then(crate::text::parse_number)
+                    .and_then(crate::decimal::parse_number)
                     .unwrap_or(random_value);
                 choose_weighted(&weighted.clusters, random_value)
             }
@@ -182,7 +182,8 @@ impl MatchedRoute {
         }
     }
 
-    /// Returns the name of the upstream cluster, or `None` if the header that should name it is missing.
+    /// Returns the name of the upstream cluster. Returns `None` if the route does not forward, or if it takes the
+    /// cluster name from a request header that is missing.
     #[must_use]
     pub fn cluster<'a>(&'a self, head: &'a RequestHead) -> Option<&'a str> {
         let by_header =
@@ -250,9 +251,9 @@ impl MatchedRoute {
     /// Returns the mirroring policies of the most specific level that has any.
     #[must_use]
     pub fn mirrors(&self) -> &[Mirror] {
-        let own = self.forward().map_or(&[][..], |forward| &forward.mirrors);
+        let route_mirrors = self.forward().map_or(&[][..], |forward| &forward.mirrors);
         [
-            own,
+            route_mirrors,
             &self.virtual_host().mirrors,
             &self.configuration.mirrors,
         ]

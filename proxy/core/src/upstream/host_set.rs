@@ -51,8 +51,8 @@ impl Default for HostSet {
     }
 }
 
-/// Maximum number of priorities in a cluster. The control plane sends one per locality, and each costs every request a
-/// comparison. Higher priority numbers are merged into the last one.
+/// Maximum number of priorities in a cluster. The control plane sends one priority per locality, and each priority adds
+/// a comparison to every request. Priority numbers beyond the limit are merged into the last priority.
 const MAX_PRIORITIES: u32 = 128;
 
 impl HostSet {
@@ -158,7 +158,7 @@ impl HostSet {
                     subset.hosts.extend(
                         priority.hosts[locality_hosts.range.clone()]
                             .iter()
-                            .filter(|host| host.labels.contain(labels))
+                            .filter(|host| host.labels.contains_all(labels))
                             .cloned(),
                     );
                     subset.localities.push(LocalityHosts {

@@ -12,7 +12,8 @@ use crate::outlier_detection::EjectionEvent;
 use crate::planted;
 use crate::time::Nanos;
 
-/// A cluster whose state is created on first use, so a proxy that calls five of a thousand services only pays for five.
+/// A cluster whose runtime state is created on first use. A proxy that knows a thousand services but calls only five of
+/// them builds state for only those five.
 #[derive(Debug)]
 struct Slot {
     config: Arc<Cluster>,
@@ -56,8 +57,9 @@ impl LiveConfig {
         {
             // Planted bug: apply the routes now, and the clusters that they newly refer to only with the next update.
             let mut clusters = BTreeMap::clone(&snapshot.clusters);
-            clusters
-                .retain(|name, _| self.snapshot.clusters.contains_key(name) || self.names(name));
+            clusters.retain(|name, _| {
+                self.snapshot.clusters.contains_key(name) || self.is_routed_to(name)
+            });
             let partial = Snapshot {
                 clusters: Arc::new(clusters),
                 ..snapshot
@@ -167,7 +169,7 @@ impl LiveConfig {
     }
 
     /// Returns true if a route refers to the cluster.
-    fn names(&self, cluster: &str) -> bool {
+    fn is_routed_to(&self, cluster: &str) -> bool {
         let hosts = self.snapshot.routes.values();
         let hosts = hosts.flat_map(|routes| &routes.virtual_hosts);
         let mut actions = hosts

@@ -99,7 +99,7 @@ fn ring_hash_and_maglev_match_envoy() {
     for (name, policy, weights, expected) in cases {
         let cluster = golden(policy, &weights);
         let mut rng = rng(1);
-        let chosen: String = (0..48)
+        let selected: String = (0..48)
             .map(|index| {
                 let hash = twox(&format!("key-{index}"));
                 let host = cluster
@@ -112,10 +112,13 @@ fn ring_hash_and_maglev_match_envoy() {
                         &mut rng,
                     )
                     .expect("a host should be selected");
-                char::from(b'0' + u8::try_from(host.address.port() - 19_301).expect("small"))
+                char::from(
+                    b'0' + u8::try_from(host.address.port() - 19_301)
+                        .expect("the host index should fit in a byte"),
+                )
             })
             .collect();
-        assert_eq!(chosen, expected, "{name}");
+        assert_eq!(selected, expected, "{name}");
     }
 }
 
@@ -127,12 +130,12 @@ fn twox(text: &str) -> u64 {
 /// any order, which depends on rounding in Envoy too.
 fn is_even(sequence: &str) -> bool {
     let sum: u32 = WEIGHTS.iter().sum();
-    let mut turns = [0u32; 8];
-    sequence.bytes().zip(1u32..).all(|(host, taken)| {
-        turns[usize::from(host - b'0')] += 1;
-        turns.iter().zip(WEIGHTS).all(|(own, weight)| {
-            let due = f64::from(taken) * f64::from(weight) / f64::from(sum);
-            (f64::from(*own) - due).abs() < 3.0
+    let mut picks = [0u32; 8];
+    sequence.bytes().zip(1u32..).all(|(host, total_picks)| {
+        picks[usize::from(host - b'0')] += 1;
+        picks.iter().zip(WEIGHTS).all(|(host_picks, weight)| {
+            let due = f64::from(total_picks) * f64::from(weight) / f64::from(sum);
+            (f64::from(*host_picks) - due).abs() < 3.0
         })
     })
 }
@@ -146,15 +149,18 @@ fn weighted_round_robin_matches_envoy() {
     for seed in 0..20 {
         let cluster = golden(LbPolicy::RoundRobin { slow_start: None }, &WEIGHTS);
         let mut rng = rng(seed);
-        let chosen: String = (0..72)
+        let selected: String = (0..72)
             .map(|_| {
                 let host = cluster
                     .choose(&LbContext::default(), Nanos::ZERO, &mut rng)
                     .expect("a host should be selected");
-                char::from(b'0' + u8::try_from(host.address.port() - 19_301).expect("small"))
+                char::from(
+                    b'0' + u8::try_from(host.address.port() - 19_301)
+                        .expect("the host index should fit in a byte"),
+                )
             })
             .collect();
-        assert!(is_even(&chosen), "{chosen}");
+        assert!(is_even(&selected), "{selected}");
     }
 }
 
@@ -170,7 +176,7 @@ fn edf_gives_aaab() {
     // Thirds do not add up exactly in floating point, in Envoy either, so the position of B within a cycle varies.
     assert!(sequence.starts_with("AABA"), "{sequence}");
     for four in sequence.as_bytes().chunks(4) {
-        let others = four.iter().filter(|turn| **turn == b'B').count();
+        let others = four.iter().filter(|pick| **pick == b'B').count();
         assert_eq!(others, 1, "{sequence}");
     }
 }
@@ -237,7 +243,8 @@ proptest! {
         prop_assert_eq!(chosen.is_some(), hosts > 0);
     }
 
-    /// Removing a host only moves its own keys, plus a few because the ring is rescaled.
+    /// Removing a host from the ring remaps the keys of that host, and only a few other keys, which move because the
+    /// ring is rescaled.
     #[test]
     fn rings_are_stable(gone in 1u8..20, keys in prop::collection::vec(any::<u64>(), 200)) {
         let all = ring_of(&(1..=20).collect::<Vec<u8>>());
@@ -278,7 +285,7 @@ fn with_health(priorities: &[(usize, usize, usize)]) -> Cluster {
     let mut number = 0u16;
     for (priority, (healthy, degraded, unhealthy)) in priorities.iter().enumerate() {
         let mut group = LocalityEndpoints {
-            priority: u32::try_from(priority).expect("few"),
+            priority: u32::try_from(priority).expect("the priority should fit in a u32"),
             ..LocalityEndpoints::default()
         };
         for (count, health) in [
@@ -304,7 +311,14 @@ fn with_health(priorities: &[(usize, usize, usize)]) -> Cluster {
 
 fn members(priorities: &[(usize, usize, usize)]) -> HostSet {
     let config = with_health(priorities);
-    HostSet::new(config.endpoints.as_ref().expect("given"), None, Nanos::ZERO)
+    HostSet::new(
+        config
+            .endpoints
+            .as_ref()
+            .expect("the cluster should have endpoints"),
+        None,
+        Nanos::ZERO,
+    )
 }
 
 fn loads(healthy: &[u32], degraded: &[u32]) -> PriorityLoads {
@@ -376,8 +390,8 @@ fn chi_squared(observed: &BTreeMap<SocketAddr, u32>, shares: &[(SocketAddr, f64)
         .iter()
         .map(|(host, share)| {
             let expected = share * f64::from(total);
-            let seen = f64::from(observed.get(host).copied().unwrap_or(0));
-            (seen - expected).powi(2) / expected
+            let actual = f64::from(observed.get(host).copied().unwrap_or(0));
+            (actual - expected).powi(2) / expected
         })
         .sum()
 }
@@ -424,7 +438,7 @@ fn least_request_picks_two_with_replacement() {
         .next()
         .expect("cluster should have a host")
         .clone();
-    let _held = ActiveRequest::new(&busy);
+    let _active_requests = ActiveRequest::new(&busy);
     let counts = tally(&cluster, 10_000, 5);
     let chi = chi_squared(&counts, &[(address(1), 0.25), (address(2), 0.75)]);
     assert!(chi < CHI_SQUARED_1_PERCENT[0], "{chi} {counts:?}");
@@ -447,7 +461,7 @@ fn weighted_least_request_accounts_for_active_requests() {
         .next()
         .expect("cluster should have a host")
         .clone();
-    let _held: Vec<_> = (0..3).map(|_| ActiveRequest::new(&heavy)).collect();
+    let _active_requests: Vec<_> = (0..3).map(|_| ActiveRequest::new(&heavy)).collect();
     let counts = tally(&cluster, 9_000, 5);
     let share = f64::from(counts[&address(1)]) / 9_000.0;
     assert!((share - 1.0 / 3.0).abs() < 0.01, "{share}");
@@ -487,8 +501,8 @@ fn slow_start_ramps_up_new_hosts() {
     assert!((share(later) - 0.1 / 2.1).abs() < 0.01);
     let half = later.after(Duration::from_secs(50));
     assert!((share(half) - 0.5 / 2.5).abs() < 0.01);
-    let whole = later.after(Duration::from_secs(100));
-    assert!((share(whole) - 1.0 / 3.0).abs() < 0.01);
+    let window_end = later.after(Duration::from_secs(100));
+    assert!((share(window_end) - 1.0 / 3.0).abs() < 0.01);
 }
 
 #[test]

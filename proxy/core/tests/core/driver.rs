@@ -60,7 +60,7 @@ struct Pool {
 
 impl Pool {
     fn view(&self) -> PoolView {
-        let count = |length: usize| u32::try_from(length).expect("few");
+        let count = |length: usize| u32::try_from(length).expect("the count should fit in a u32");
         PoolView {
             ready: !self.idle.is_empty(),
             connecting_capacity: count(self.connecting.len()),
@@ -132,7 +132,10 @@ impl Driver {
 
     /// Starts a GET request for `path` without a body.
     pub fn get(&mut self, path: &str) -> usize {
-        self.begin(RequestHead::get("host", path).expect("valid"), true)
+        self.begin(
+            RequestHead::get("host", path).expect("test input should be valid"),
+            true,
+        )
     }
 
     /// Reports an event.
@@ -157,12 +160,12 @@ impl Driver {
         let mut map = Headers::new();
         for (name, value) in headers {
             map.append(
-                http::HeaderName::from_bytes(name.as_bytes()).expect("valid"),
-                value.parse().expect("valid"),
+                http::HeaderName::from_bytes(name.as_bytes()).expect("test input should be valid"),
+                value.parse().expect("test input should be valid"),
             );
         }
         let mut head = ResponseHead {
-            status: StatusCode::from_u16(status).expect("valid"),
+            status: StatusCode::from_u16(status).expect("test input should be valid"),
             headers: map,
         };
         let mut effects = Vec::new();
@@ -240,15 +243,15 @@ impl Driver {
 
     /// Returns the requests whose attempt is assigned to a connection.
     pub fn active(&self) -> Vec<usize> {
-        self.having(|request| matches!(request.attempt, Attempt::Active(_)))
+        self.requests_where(|request| matches!(request.attempt, Attempt::Active(_)))
     }
 
     /// Returns the requests that have not finished.
     pub fn open(&self) -> Vec<usize> {
-        self.having(|request| !request.exchange.is_done())
+        self.requests_where(|request| !request.exchange.is_done())
     }
 
-    fn having(&self, keep: impl Fn(&Request) -> bool) -> Vec<usize> {
+    fn requests_where(&self, keep: impl Fn(&Request) -> bool) -> Vec<usize> {
         (0..self.requests.len())
             .filter(|index| keep(&self.requests[*index]))
             .collect()
@@ -306,7 +309,10 @@ impl Driver {
     }
 
     fn attach(&mut self, request: usize, host: SocketAddr) {
-        let (cluster, upstream) = self.requests[request].host.clone().expect("chosen");
+        let (cluster, upstream) = self.requests[request]
+            .host
+            .clone()
+            .expect("the attempt should have a host");
         match attach(&cluster, &upstream, Priority::Default) {
             Some(lease) => self.take_connection(request, host, lease),
             None => self.on(request, Event::Overflow),
@@ -315,7 +321,10 @@ impl Driver {
 
     fn take_connection(&mut self, request: usize, host: SocketAddr, lease: Lease) {
         let pool = self.pools.entry(host).or_default();
-        let slot = pool.idle.pop().expect("ready");
+        let slot = pool
+            .idle
+            .pop()
+            .expect("the pool should have an idle connection");
         pool.active += 1;
         self.requests[request].attempt = Attempt::Active(slot);
         let head = self.requests[request].exchange.attempt_head();
@@ -445,10 +454,10 @@ impl Driver {
             .expect("the request's cluster should be in the configuration");
         let configured = current.endpoints().is_some_and(|endpoints| {
             endpoints.localities.iter().any(|slot| {
-                let here = |endpoint: &trireme_proxy_core::config::Endpoint| {
+                let is_host = |endpoint: &trireme_proxy_core::config::Endpoint| {
                     endpoint.address.socket() == Some(host.address)
                 };
-                slot.endpoints.iter().any(here)
+                slot.endpoints.iter().any(is_host)
             })
         });
         assert!(configured, "an attempt started on a removed host");
@@ -519,7 +528,7 @@ impl Driver {
                     "retries"
                 );
             }
-            let hosts = u32::try_from(self.pools.len()).expect("few");
+            let hosts = u32::try_from(self.pools.len()).expect("the count should fit in a u32");
             assert!(
                 current(Resource::Connections) <= max(Resource::Connections).saturating_add(hosts),
                 "connections"

@@ -23,7 +23,8 @@ use crate::driver::Driver;
 use crate::fixtures::{catch_all_host, cluster, connection, forward, hcm, route, snapshot};
 
 fn append_header(name: &str, value: &str) -> HeaderAddition {
-    HeaderAddition::new(name, value, AppendAction::AppendIfExistsOrAdd).expect("valid")
+    HeaderAddition::new(name, value, AppendAction::AppendIfExistsOrAdd)
+        .expect("test input should be valid")
 }
 
 fn add_response_header(name: &str, value: &str) -> HeaderChanges {
@@ -33,7 +34,7 @@ fn add_response_header(name: &str, value: &str) -> HeaderChanges {
     }
 }
 
-fn to(prefix: &str, change: impl FnOnce(&mut RouteForward)) -> Route {
+fn forward_route(prefix: &str, change: impl FnOnce(&mut RouteForward)) -> Route {
     let mut action = forward("echo");
     action.timeout = None;
     change(&mut action);
@@ -56,22 +57,22 @@ fn redirect(prefix: &str, change: impl FnOnce(&mut Redirect)) -> Route {
     route(prefix, RouteAction::Redirect(Box::new(redirect)))
 }
 
-fn named(cluster: &str) -> impl FnOnce(&mut RouteForward) {
+fn set_cluster(cluster: &str) -> impl FnOnce(&mut RouteForward) {
     let cluster = Arc::from(cluster);
     move |action| {
         action.cluster = trireme_proxy_core::config::ClusterSpecifier::Cluster(cluster);
     }
 }
 
-fn with(mut route: Route, filters: FilterOverrides) -> Route {
+fn with_filters(mut route: Route, filters: FilterOverrides) -> Route {
     route.filters = filters;
     route
 }
 
 fn all_routes() -> Vec<Route> {
-    let mut nc = to("/nc", named("nope"));
+    let mut nc = forward_route("/nc", set_cluster("nope"));
     nc.headers = add_response_header("x-r", "r");
-    let mut rewritten = to("/echo", |action| {
+    let mut rewritten = forward_route("/echo", |action| {
         action.timeout = Some(Duration::ZERO);
         action.path_rewrite = Some(PathRewrite::Prefix(Arc::from("/x")));
     });
@@ -80,11 +81,11 @@ fn all_routes() -> Vec<Route> {
         append_header("x-mix", "a-%REQ(nope)%-b"),
         append_header("x-remote", "%DOWNSTREAM_REMOTE_ADDRESS%"),
     ];
-    let mut mix = to("/mix", |_| {});
+    let mut mix = forward_route("/mix", |_| {});
     let mut add = |name: &str, value: &str, action| {
         mix.headers
             .request_add
-            .push(HeaderAddition::new(name, value, action).expect("valid"));
+            .push(HeaderAddition::new(name, value, action).expect("test input should be valid"));
     };
     add("x-a", "1", AppendAction::OverwriteIfExistsOrAdd);
     add("x-b", "2", AppendAction::AddIfAbsent);
@@ -104,20 +105,20 @@ fn all_routes() -> Vec<Route> {
         nc,
         rewritten,
         mix,
-        to("/uh", named("empty")),
-        to("/refused", |_| {}),
-        to("/retry", |action| {
+        forward_route("/uh", set_cluster("empty")),
+        forward_route("/refused", |_| {}),
+        forward_route("/retry", |action| {
             action.retry_policy = Some(Arc::new(RetryPolicy {
                 retry_on: RetryOn::parse_any("connect-failure"),
                 num_retries: 2,
                 ..RetryPolicy::default()
             }));
         }),
-        to("/reset", |_| {}),
-        to("/hang", |action| {
+        forward_route("/reset", |_| {}),
+        forward_route("/hang", |action| {
             action.timeout = Some(Duration::from_millis(500))
         }),
-        to("/ptry", |action| {
+        forward_route("/ptry", |action| {
             action.timeout = Some(Duration::from_secs(5));
             action.retry_policy = Some(Arc::new(RetryPolicy {
                 retry_on: RetryOn::parse_any("5xx"),
@@ -142,8 +143,8 @@ fn all_routes() -> Vec<Route> {
             redirect.path = Some(Arc::from("/p?z=1"));
             redirect.status = StatusCode::FOUND;
         }),
-        with(
-            to("/fault", |_| {}),
+        with_filters(
+            forward_route("/fault", |_| {}),
             FilterOverrides {
                 fault: Some(Arc::new(FaultPolicy {
                     abort: Some(FaultAbort::Http {
@@ -155,16 +156,16 @@ fn all_routes() -> Vec<Route> {
                 ..FilterOverrides::default()
             },
         ),
-        with(
-            to("/rl", |_| {}),
+        with_filters(
+            forward_route("/rl", |_| {}),
             FilterOverrides {
                 local_rate_limit: Some(Arc::new(limit)),
                 ..FilterOverrides::default()
             },
         ),
-        to("/uo", named("uo")),
-        with(
-            to("/cors", |_| {}),
+        forward_route("/uo", set_cluster("uo")),
+        with_filters(
+            forward_route("/cors", |_| {}),
             FilterOverrides {
                 cors: Some(Arc::new(CorsPolicy {
                     allow_origins: vec![StringMatcher {
@@ -181,29 +182,29 @@ fn all_routes() -> Vec<Route> {
                 ..FilterOverrides::default()
             },
         ),
-        to("/idle", |action| {
+        forward_route("/idle", |action| {
             action.timeout = Some(Duration::ZERO);
             action.idle_timeout = Some(Duration::from_millis(300));
         }),
-        to("/maxd", |action| {
+        forward_route("/maxd", |action| {
             action.timeout = Some(Duration::ZERO);
             action.max_stream_duration = Some(MaxStreamDuration {
                 max_stream_duration: Some(Duration::from_millis(300)),
                 ..MaxStreamDuration::default()
             });
         }),
-        to("/auth", |action| {
+        forward_route("/auth", |action| {
             action.host_rewrite = Some(HostRewrite::Literal(Arc::from("other.example")));
             action.append_x_forwarded_host = true;
         }),
-        to("/rx", |action| {
+        forward_route("/rx", |action| {
             action.path_rewrite = Some(PathRewrite::Regex(RegexRewrite {
-                pattern: Regex::new("^/rx/([a-z]+)/(.*)$").expect("valid"),
+                pattern: Regex::new("^/rx/([a-z]+)/(.*)$").expect("test input should be valid"),
                 substitution: Arc::from(r"/\2/\1"),
             }));
         }),
-        to("/cookie", |action| {
-            named("ring")(action);
+        forward_route("/cookie", |action| {
+            set_cluster("ring")(action);
             action.hash_policy = vec![HashPolicy {
                 source: HashSource::Cookie {
                     name: Arc::from("sid"),
@@ -229,7 +230,7 @@ fn configuration() -> Snapshot {
         headers: add_response_header("x-rc", "rc-%RESPONSE_CODE%-%RESPONSE_FLAGS%"),
         ..RouteParts::default()
     })
-    .expect("valid");
+    .expect("test input should be valid");
     let empty = Cluster {
         endpoints: Some(Arc::new(Endpoints::new("empty"))),
         ..Cluster::new("empty", ClusterKind::Static)
@@ -293,7 +294,12 @@ fn format_response(driver: &Driver, request: usize) -> String {
     let mut lines: Vec<String> = headers
         .iter()
         .filter(|(name, _)| *name != "server")
-        .map(|(name, value)| format!("{name}: {}", value.to_str().expect("text")))
+        .map(|(name, value)| {
+            format!(
+                "{name}: {}",
+                value.to_str().expect("the header value should be ASCII")
+            )
+        })
         .collect();
     lines.sort();
     format!(
@@ -366,10 +372,14 @@ fn grpc_local_replies_match_envoy() {
             "200 FI fault_filter_abort\ncontent-length: 0\ncontent-type: application/grpc\ngrpc-message: fault filter abort\ngrpc-status: 2\nx-rc: rc-0-FI\nx-vh: vh",
         ),
     ] {
-        let mut head = RequestHead::get("host", path).expect("valid");
+        let mut head = RequestHead::get("host", path).expect("test input should be valid");
         head.method = Method::POST;
-        head.headers
-            .insert("content-type", "application/grpc".parse().expect("valid"));
+        head.headers.insert(
+            "content-type",
+            "application/grpc"
+                .parse()
+                .expect("test input should be valid"),
+        );
         let request = driver.begin(head, true);
         golden(path, format_response(&driver, request), expected);
     }
@@ -473,13 +483,15 @@ fn rate_limits() {
 fn cors() {
     let mut driver = driver();
     let request_for = |method: Method, origin: &str| {
-        let mut head = RequestHead::get("host", "/cors").expect("valid");
-        head.headers
-            .insert("origin", origin.parse().expect("valid"));
+        let mut head = RequestHead::get("host", "/cors").expect("test input should be valid");
+        head.headers.insert(
+            "origin",
+            origin.parse().expect("test input should be valid"),
+        );
         if method == Method::OPTIONS {
             head.headers.insert(
                 "access-control-request-method",
-                "GET".parse().expect("valid"),
+                "GET".parse().expect("test input should be valid"),
             );
         }
         head.method = method;
@@ -505,12 +517,20 @@ fn cors() {
 
 /// Formats the request head that was sent upstream, without the random request ID.
 fn format_sent_request(driver: &Driver, request: usize) -> String {
-    let head = driver.requests[request].sent.last().expect("sent");
+    let head = driver.requests[request]
+        .sent
+        .last()
+        .expect("a request should have been sent upstream");
     let mut lines: Vec<String> = head
         .headers
         .iter()
         .filter(|(name, _)| *name != "x-request-id")
-        .map(|(name, value)| format!("{name}: {}", value.to_str().expect("text")))
+        .map(|(name, value)| {
+            format!(
+                "{name}: {}",
+                value.to_str().expect("the header value should be ASCII")
+            )
+        })
         .collect();
     lines.sort();
     format!(
@@ -553,16 +573,18 @@ fn upstream_requests_match_envoy() {
             "GET /mix\nhost: host\nx-a: 1\nx-b: 0\nx-d: 0\nx-d: 4\nx-envoy-attempt-count: 1\nx-envoy-expected-rq-timeout-ms: 15000\nx-forwarded-proto: http",
         ),
     ] {
-        let mut head = RequestHead::get("host", path).expect("valid");
+        let mut head = RequestHead::get("host", path).expect("test input should be valid");
         for (name, value) in headers {
-            head.headers
-                .append(HeaderName::from_static(name), value.parse().expect("valid"));
+            head.headers.append(
+                HeaderName::from_static(name),
+                value.parse().expect("test input should be valid"),
+            );
         }
         let request = driver.begin(head, true);
         let id = driver.requests[request].sent[0]
             .headers
             .get("x-request-id")
-            .expect("made");
+            .expect("a request ID should be generated");
         assert_eq!(id.len(), 36);
         assert_eq!(format_sent_request(&driver, request), expected, "{path}");
     }
@@ -577,16 +599,23 @@ fn generated_hash_cookie_matches_envoy() {
         .forwarded
         .as_ref()
         .expect("response should be forwarded");
-    let cookie = head.headers["set-cookie"].to_str().expect("text");
-    let (value, rest) = cookie.split_once(';').expect("attributes");
+    let cookie = head.headers["set-cookie"]
+        .to_str()
+        .expect("the header value should be ASCII");
+    let (value, rest) = cookie
+        .split_once(';')
+        .expect("the cookie should have attributes");
     assert_eq!(rest, " Max-Age=60; Path=/p; HttpOnly");
     let digits = value.trim_start_matches("sid=\"").trim_end_matches('"');
     assert_eq!(digits.len(), 16, "{cookie}");
     // A client that sends the cookie back is hashed to the same host and gets no new cookie.
-    let mut follow_up = RequestHead::get("host", "/cookie").expect("valid");
-    follow_up
-        .headers
-        .insert("cookie", format!("a=b; {value}").parse().expect("valid"));
+    let mut follow_up = RequestHead::get("host", "/cookie").expect("test input should be valid");
+    follow_up.headers.insert(
+        "cookie",
+        format!("a=b; {value}")
+            .parse()
+            .expect("test input should be valid"),
+    );
     let request = driver.begin(follow_up, true);
     driver.respond(request, 200, &[], true);
     assert!(
@@ -631,14 +660,14 @@ fn faults_mappers_and_header_sanitizing_match_envoy() {
     let mut split = route("/w", RouteAction::Forward(Box::new(weighted)));
     split.headers.request_add = vec![overwrite_header("x-o", "r")];
     let host = catch_all_host(vec![
-        with(
-            to("/hdrfault", |_| {}),
+        with_filters(
+            forward_route("/hdrfault", |_| {}),
             fault(FaultAbort::Header {
                 share: Fraction::ALL,
             }),
         ),
-        with(
-            to("/grpcfault", |_| {}),
+        with_filters(
+            forward_route("/grpcfault", |_| {}),
             fault(FaultAbort::Grpc {
                 status: 5,
                 share: Fraction::ALL,
@@ -646,7 +675,7 @@ fn faults_mappers_and_header_sanitizing_match_envoy() {
         ),
         route("/nofwd", RouteAction::NonForwarding),
         split,
-        to("/echo", |_| {}),
+        forward_route("/echo", |_| {}),
     ]);
     let mut hcm = hcm();
     hcm.normalize_path = true;
@@ -664,7 +693,7 @@ fn faults_mappers_and_header_sanitizing_match_envoy() {
         status: Some(499),
         body: Some(
             Format::parse("mapped %LOCAL_REPLY_BODY% %RESPONSE_CODE% %RESPONSE_FLAGS%")
-                .expect("valid"),
+                .expect("test input should be valid"),
         ),
         content_type: Some(Arc::from("text/x")),
         headers_to_add: vec![append_header("x-m", "%RESPONSE_CODE%")],
@@ -676,10 +705,12 @@ fn faults_mappers_and_header_sanitizing_match_envoy() {
         1,
     );
     let mut request_for = |path: &str, headers: &[(&'static str, &str)]| {
-        let mut head = RequestHead::get("h:1", path).expect("valid");
+        let mut head = RequestHead::get("h:1", path).expect("test input should be valid");
         for (name, value) in headers {
-            head.headers
-                .append(HeaderName::from_static(name), value.parse().expect("valid"));
+            head.headers.append(
+                HeaderName::from_static(name),
+                value.parse().expect("test input should be valid"),
+            );
         }
         let request = driver.begin(head, true);
         if driver.requests[request].replies.is_empty() {
@@ -744,5 +775,6 @@ fn faults_mappers_and_header_sanitizing_match_envoy() {
 }
 
 fn overwrite_header(name: &str, value: &str) -> HeaderAddition {
-    HeaderAddition::new(name, value, AppendAction::OverwriteIfExistsOrAdd).expect("valid")
+    HeaderAddition::new(name, value, AppendAction::OverwriteIfExistsOrAdd)
+        .expect("test input should be valid")
 }

@@ -111,12 +111,12 @@ fn last_response_is_forwarded_when_retries_are_exhausted() {
 #[test]
 fn backoff_doubles_up_to_the_maximum() {
     let bounds = [25, 50, 100, 200, 250, 250, 250];
-    let mut greatest = [0u128; 7];
+    let mut longest_backoffs = [0u128; 7];
     for seed in 0..200 {
         let mut driver = retrying(1, policy("5xx", 7));
         driver.rng = crate::fixtures::rng(seed);
         let request = driver.get("/");
-        for (bound, seen) in bounds.iter().zip(&mut greatest) {
+        for (bound, seen) in bounds.iter().zip(&mut longest_backoffs) {
             driver.respond(request, 500, &[], true);
             let deadline = driver.requests[request].exchange.deadline();
             let wait = deadline
@@ -128,7 +128,7 @@ fn backoff_doubles_up_to_the_maximum() {
             driver.advance(Duration::from_millis(250));
         }
     }
-    for (bound, seen) in bounds.iter().zip(greatest) {
+    for (bound, seen) in bounds.iter().zip(longest_backoffs) {
         assert!(
             seen > bound * 9 / 10,
             "the longest of 200 backoffs was {seen}, far below the bound {bound}"
@@ -150,7 +150,10 @@ fn retry_after_header_sets_backoff() {
         let mut driver = retrying(1, retry_policy.clone());
         let request = driver.get("/");
         driver.respond(request, 503, &[("retry-after", value)], true);
-        let deadline = driver.requests[request].exchange.deadline().expect("waits");
+        let deadline = driver.requests[request]
+            .exchange
+            .deadline()
+            .expect("a retry should be in backoff");
         let wait = deadline.since(driver.now).as_millis();
         assert!(expected.contains(&wait), "{value}: {wait}");
     }
@@ -341,7 +344,10 @@ fn mirrors_get_copies() {
         disable_shadow_host_suffix: false,
     }];
     let mut driver = driver_of(vec![cluster("c", 1), cluster("m", 1)], action, Vec::new());
-    let request = driver.begin(RequestHead::get("host:80", "/").expect("valid"), true);
+    let request = driver.begin(
+        RequestHead::get("host:80", "/").expect("test input should be valid"),
+        true,
+    );
     let mirrored = &driver.requests[request].mirrored;
     assert_eq!(mirrored.len(), 1);
     assert_eq!(mirrored[0].authority(), "host-shadow:80");
@@ -411,7 +417,7 @@ fn route_timeout_starts_at_end_of_request() {
     let mut action = forward("c");
     action.timeout = Some(Duration::from_secs(1));
     let mut driver = driver_of(vec![cluster("c", 1)], action, Vec::new());
-    let mut head = RequestHead::get("host", "/").expect("valid");
+    let mut head = RequestHead::get("host", "/").expect("test input should be valid");
     head.method = Method::POST;
     let request = driver.begin(head, false);
     driver.advance(Duration::from_secs(10));
@@ -450,7 +456,7 @@ fn started_response_is_reset_on_failure() {
 #[test]
 fn ejection_causes_local_reply_that_names_its_origin() {
     let origin = Origin::new("/apis/networking.istio.io/v1/namespaces/n/destination-rule/d");
-    let watched = Cluster {
+    let with_outlier_detection = Cluster {
         outlier: Some(OutlierDetection {
             consecutive_5xx: 1,
             max_ejection_percent: 100,
@@ -463,7 +469,7 @@ fn ejection_causes_local_reply_that_names_its_origin() {
         origin: Some(origin.clone()),
         ..cluster("c", 1)
     };
-    let mut driver = driver_of(vec![watched], forward("c"), Vec::new());
+    let mut driver = driver_of(vec![with_outlier_detection], forward("c"), Vec::new());
     let request = driver.get("/");
     driver.respond(request, 500, &[], true);
     // With panic mode disabled, no host is left.
@@ -477,9 +483,9 @@ fn ejection_causes_local_reply_that_names_its_origin() {
     driver.advance(Duration::from_secs(31));
     assert_eq!(driver.requests[driver.requests.len() - 1].attempts.len(), 0);
     driver.advance(Duration::from_secs(10));
-    let back = driver.get("/");
-    driver.respond(back, 200, &[], true);
-    assert_eq!(status(&driver, back), Some(200));
+    let after_unejection = driver.get("/");
+    driver.respond(after_unejection, 200, &[], true);
+    assert_eq!(status(&driver, after_unejection), Some(200));
     driver.close();
 }
 
@@ -487,10 +493,15 @@ fn ejection_causes_local_reply_that_names_its_origin() {
 fn upgrades_are_allowed_or_rejected() {
     let mut driver = driver_of(vec![cluster("c", 1)], forward("c"), Vec::new());
     for (kind, allowed) in [("websocket", true), ("WebSocket", true), ("h2c", false)] {
-        let mut head = RequestHead::get("host", "/").expect("valid");
+        let mut head = RequestHead::get("host", "/").expect("test input should be valid");
+        head.headers.insert(
+            "connection",
+            "keep-alive, Upgrade"
+                .parse()
+                .expect("test input should be valid"),
+        );
         head.headers
-            .insert("connection", "keep-alive, Upgrade".parse().expect("valid"));
-        head.headers.insert("upgrade", kind.parse().expect("valid"));
+            .insert("upgrade", kind.parse().expect("test input should be valid"));
         let request = driver.begin(head, true);
         assert_eq!(
             driver.requests[request].exchange.upgrade().is_some(),
@@ -513,12 +524,18 @@ fn grpc_timeout_applies_if_route_enables_it() {
     action.timeout = Some(Duration::from_secs(15));
     action.max_grpc_timeout = Some(Duration::from_secs(2));
     let mut driver = driver_of(vec![cluster("c", 1)], action, Vec::new());
-    let mut head = RequestHead::get("host", "/s/m").expect("valid");
+    let mut head = RequestHead::get("host", "/s/m").expect("test input should be valid");
     head.method = Method::POST;
-    head.headers
-        .insert("content-type", "application/grpc".parse().expect("valid"));
-    head.headers
-        .insert("grpc-timeout", "500m".parse().expect("valid"));
+    head.headers.insert(
+        "content-type",
+        "application/grpc"
+            .parse()
+            .expect("test input should be valid"),
+    );
+    head.headers.insert(
+        "grpc-timeout",
+        "500m".parse().expect("test input should be valid"),
+    );
     let request = driver.begin(head, true);
     assert_eq!(
         driver.requests[request].sent[0].headers["grpc-timeout"],

@@ -6,8 +6,10 @@ use trireme_proxy_core::head::RequestHead;
 
 #[test]
 fn operators_render_like_envoy() {
-    let mut head = RequestHead::get("reviews:9080", "/a/b?c=d").expect("valid");
-    head.headers.insert("x-user", "ann".parse().expect("valid"));
+    let mut head =
+        RequestHead::get("reviews:9080", "/a/b?c=d").expect("test input should be valid");
+    head.headers
+        .insert("x-user", "ann".parse().expect("test input should be valid"));
     let info = StreamInfo {
         request: Some(&head),
         response_code: Some(503),

@@ -54,7 +54,8 @@ fn header_count_after_auth(
     query: &str,
     unix_s: u64,
 ) -> Result<usize, JwtError> {
-    let mut head = RequestHead::get("shop", &format!("/?{query}")).expect("valid");
+    let mut head =
+        RequestHead::get("shop", &format!("/?{query}")).expect("test input should be valid");
     authenticate(rules, &mut head, &mut Metadata::default(), unix_s).map(|_| head.headers.len())
 }
 

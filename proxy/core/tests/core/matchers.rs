@@ -7,8 +7,8 @@ fn cidr_contains_addresses_in_range() {
     let cidr = |text: &str| {
         let (address, bits) = text.split_once('/').expect("CIDR should contain a slash");
         Cidr {
-            address: address.parse().expect("valid"),
-            bits: bits.parse().expect("valid"),
+            address: address.parse().expect("test input should be valid"),
+            bits: bits.parse().expect("test input should be valid"),
         }
     };
     for (prefix, address, expected) in [
@@ -21,7 +21,7 @@ fn cidr_contains_addresses_in_range() {
         ("::/0", "1.2.3.4", false),
     ] {
         assert_eq!(
-            cidr(prefix).contains(address.parse().expect("valid")),
+            cidr(prefix).contains(address.parse().expect("test input should be valid")),
             expected,
             "{prefix} {address}"
         );
@@ -37,7 +37,7 @@ fn port_ranges_are_half_open() {
 
 #[test]
 fn substitutions_follow_re2_syntax() {
-    let regex = |text: &str| Regex::new(text).expect("valid");
+    let regex = |text: &str| Regex::new(text).expect("test input should be valid");
     assert_eq!(
         regex("^/([a-z]+)/(.*)$").replace_all("/abc/d", r"/\2/\1\\"),
         r"/d/abc\"

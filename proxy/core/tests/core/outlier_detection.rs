@@ -110,7 +110,10 @@ fn ejection_time_grows_and_decays() {
         let ejected_at = now;
         let mut guard = 0;
         while host.is_ejected() {
-            now = cluster.detector().expect("on").next_sweep();
+            now = cluster
+                .detector()
+                .expect("outlier detection should be enabled")
+                .next_sweep();
             sweep(&cluster, now);
             guard += 1;
             assert!(guard < 100);
@@ -124,13 +127,21 @@ fn ejection_time_grows_and_decays() {
     expect_ejection_for(70);
     // Starting one interval after the un-ejection, each sweep decrements the ejection time multiplier.
     for _ in 0..3 {
-        now = cluster.detector().expect("on").next_sweep();
+        now = cluster
+            .detector()
+            .expect("outlier detection should be enabled")
+            .next_sweep();
         sweep(&cluster, now);
     }
     assert!(fail(&cluster, &host, 5, now).is_some());
     assert_eq!(
         host.monitor
-            .ejection_expiry(cluster.detector().expect("on").config())
+            .ejection_expiry(
+                cluster
+                    .detector()
+                    .expect("outlier detection should be enabled")
+                    .config()
+            )
             .since(now),
         Duration::from_secs(60)
     );
@@ -245,7 +256,13 @@ fn failure_percentages_need_volume() {
             }
         }
         sweep(&cluster, Nanos::from_secs(10));
-        assert_eq!(cluster.detector().expect("on").ejected(), ejected);
+        assert_eq!(
+            cluster
+                .detector()
+                .expect("outlier detection should be enabled")
+                .ejected(),
+            ejected
+        );
     }
 }
 
@@ -267,18 +284,24 @@ fn removed_host_loses_its_ejection_state() {
         Some(&before),
         Nanos::ZERO,
     );
-    assert_eq!(without.detector().expect("on").ejected(), 0);
+    assert_eq!(
+        without
+            .detector()
+            .expect("outlier detection should be enabled")
+            .ejected(),
+        0
+    );
     assert!(host.is_removed());
     let ten = Arc::new(endpoints("c", &[1; 10]));
-    let again = ClusterState::new(
+    let readded = ClusterState::new(
         before.config.clone(),
         Some(ten),
         Some(&without),
         Nanos::ZERO,
     );
-    assert!(!hosts(&again)[9].is_ejected());
+    assert!(!hosts(&readded)[9].is_ejected());
     // Late results for the removed host have no effect.
-    assert!(fail(&again, &host, 20, Nanos::ZERO).is_none());
+    assert!(fail(&readded, &host, 20, Nanos::ZERO).is_none());
 }
 
 #[derive(Clone, Debug)]
@@ -345,7 +368,7 @@ proptest! {
                 }
                 Step::Sweep(secs) => {
                     now = now.after(Duration::from_secs(secs));
-                    let detector = cluster.detector().expect("on");
+                    let detector = cluster.detector().expect("outlier detection should be enabled");
                     let due = detector.next_sweep() <= now;
                     let out: Vec<_> = all
                         .iter()
@@ -362,7 +385,7 @@ proptest! {
                     cluster = ClusterState::new(
                         cluster.config.clone(), Some(next), Some(&cluster), now);
                     let ejected = hosts(&cluster).iter().filter(|host| host.is_ejected()).count();
-                    prop_assert_eq!(cluster.detector().expect("on").ejected() as usize, ejected);
+                    prop_assert_eq!(cluster.detector().expect("outlier detection should be enabled").ejected() as usize, ejected);
                 }
             }
         }

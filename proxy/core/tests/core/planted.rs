@@ -14,10 +14,10 @@ use trireme_proxy_core::planted::{ALL, Bug, set};
 use trireme_proxy_core::upstream::{ClusterState, LiveConfig};
 
 use crate::fixtures::{catch_all_host, cluster, forward, rng, route, routes, snapshot};
-use crate::properties::{Setting, random_event};
+use crate::properties::{Parameters, random_event};
 
-fn setting() -> Setting {
-    Setting {
+fn setting() -> Parameters {
+    Parameters {
         hosts: 4,
         connections: 2,
         pending: 3,
@@ -62,7 +62,11 @@ fn ejections_are_capped(_seed: u64) -> bool {
     for host in cluster.members.iter() {
         cluster.report(host, Outcome::Status(500), Nanos::ZERO, &mut rng(0));
     }
-    cluster.detector().expect("on").ejected() <= 4
+    cluster
+        .detector()
+        .expect("outlier detection should be enabled")
+        .ejected()
+        <= 4
 }
 
 /// Returns true if a host stays ejected until a sweep.
@@ -133,7 +137,11 @@ fn every_planted_bug_is_found() {
         (Bug::NonAtomicSubsetSwitch, update_is_atomic),
     ];
     // These bugs need TLS and servers, so the simulator covers them.
-    let simulator_only = [Bug::AnyServerIdentity, Bug::NoRenewal, Bug::PlaintextLetIn];
+    let simulator_only = [
+        Bug::AnyServerIdentity,
+        Bug::NoRenewal,
+        Bug::PlaintextAccepted,
+    ];
     assert_eq!(searches.len() + simulator_only.len(), ALL.len());
     for (bug, holds) in searches {
         assert!(
@@ -144,6 +152,6 @@ fn every_planted_bug_is_found() {
         let seed = (0..SEEDS).find(|seed| !holds(*seed));
         set(bug, false);
         println!("{bug:?}: {seed:?}");
-        assert!(seed.is_some(), "{bug:?} was not found");
+        assert!(seed.is_some(), "the planted bug {bug:?} was not detected");
     }
 }

@@ -21,7 +21,7 @@ use crate::fixtures::{
 
 /// Parameters for a cluster with tight circuit breakers behind a route with retries.
 #[derive(Clone, Debug)]
-pub struct Setting {
+pub struct Parameters {
     pub hosts: u8,
     pub connections: u32,
     pub pending: u32,
@@ -32,7 +32,7 @@ pub struct Setting {
     pub faults: u32,
 }
 
-pub fn settings() -> impl Strategy<Value = Setting> {
+pub fn any_parameters() -> impl Strategy<Value = Parameters> {
     (
         1u8..6,
         0u32..5,
@@ -45,7 +45,7 @@ pub fn settings() -> impl Strategy<Value = Setting> {
     )
         .prop_map(
             |(hosts, connections, pending, requests, retries, budget, num_retries, faults)| {
-                Setting {
+                Parameters {
                     hosts,
                     connections,
                     pending,
@@ -59,7 +59,7 @@ pub fn settings() -> impl Strategy<Value = Setting> {
         )
 }
 
-impl Setting {
+impl Parameters {
     pub fn cluster(&self) -> Cluster {
         Cluster {
             lb: LbPolicy::LeastRequest(LeastRequest::default()),
@@ -140,49 +140,58 @@ const RESET_REASONS: [ResetReason; 4] = [
 ];
 
 /// Performs one random event.
-pub fn random_event(driver: &mut Driver, setting: &Setting) {
-    let mut random =
-        |bound: usize| usize::try_from(driver.rng.next_u64() % bound.max(1) as u64).expect("small");
-    let (event_kind, which, more) = (random(20), random(1 << 16), random(1 << 16));
+pub fn random_event(driver: &mut Driver, setting: &Parameters) {
+    let mut random = |bound: usize| {
+        usize::try_from(driver.rng.next_u64() % bound.max(1) as u64)
+            .expect("the value should fit in a usize")
+    };
+    let (event_kind, random_index, random_extra) = (random(20), random(1 << 16), random(1 << 16));
     let active = driver.active();
     let open = driver.open();
     match event_kind {
         0..=4 => {
             let head = RequestHead::get("host", "/").expect("valid");
-            driver.begin(head, more % 3 != 0);
+            driver.begin(head, random_extra % 3 != 0);
         }
         5..=7 => {
             let connecting = driver.connecting();
             if !connecting.is_empty() {
-                driver.connected(connecting[which % connecting.len()], more % 4 != 0);
+                driver.connected(
+                    connecting[random_index % connecting.len()],
+                    random_extra % 4 != 0,
+                );
             }
         }
         8..=12 if !active.is_empty() => {
-            let request = active[which % active.len()];
+            let request = active[random_index % active.len()];
             if driver.requests[request].exchange.is_streaming() {
                 driver.end(request);
             } else {
-                let status = [200, 200, 500, 503, 404][more % 5];
-                driver.respond(request, status, &[], more % 2 == 0);
+                let status = [200, 200, 500, 503, 404][random_extra % 5];
+                driver.respond(request, status, &[], random_extra % 2 == 0);
             }
         }
         13 | 14 if !active.is_empty() => {
-            let request = active[which % active.len()];
-            driver.reset_upstream(request, RESET_REASONS[more % RESET_REASONS.len()], "");
+            let request = active[random_index % active.len()];
+            driver.reset_upstream(
+                request,
+                RESET_REASONS[random_extra % RESET_REASONS.len()],
+                "",
+            );
         }
-        15 if !open.is_empty() => driver.disconnect(open[which % open.len()]),
-        16 if !open.is_empty() => driver.on(open[which % open.len()], Event::RequestEnd),
-        17 if !open.is_empty() && more % 4 == 0 => {
-            driver.on(open[which % open.len()], Event::BodyTooLarge);
+        15 if !open.is_empty() => driver.disconnect(open[random_index % open.len()]),
+        16 if !open.is_empty() => driver.on(open[random_index % open.len()], Event::RequestEnd),
+        17 if !open.is_empty() && random_extra % 4 == 0 => {
+            driver.on(open[random_index % open.len()], Event::BodyTooLarge);
         }
-        18 => driver.advance(Duration::from_millis(which as u64 % 3_000)),
-        19 if more % 4 == 0 => {
+        18 => driver.advance(Duration::from_millis(random_index as u64 % 3_000)),
+        19 if random_extra % 4 == 0 => {
             // Change the host set, and sometimes mark a host as draining.
-            let hosts = 1 + which % usize::from(setting.hosts + 2);
+            let hosts = 1 + random_index % usize::from(setting.hosts + 2);
             let mut next = endpoints("c", &vec![1; hosts]);
-            if more % 8 == 0 {
-                let drains: &mut Endpoint = &mut next.localities[0].endpoints[0];
-                drains.health = trireme_proxy_core::config::EndpointHealth::Draining;
+            if random_extra % 8 == 0 {
+                let draining_endpoint: &mut Endpoint = &mut next.localities[0].endpoints[0];
+                draining_endpoint.health = trireme_proxy_core::config::EndpointHealth::Draining;
             }
             let changed = Cluster {
                 endpoints: Some(Arc::new(next)),
@@ -202,7 +211,7 @@ proptest! {
     /// For any order of events, every request gets exactly one response, limits are respected, retries stay within the
     /// policy and avoid previous hosts, and no permit is held at the end.
     #[test]
-    fn exchange_invariants_hold(setting in settings(), seed: u64, steps in 1usize..400) {
+    fn exchange_invariants_hold(setting in any_parameters(), seed: u64, steps in 1usize..400) {
         let mut driver = setting.driver(seed);
         for _ in 0..steps {
             random_event(&mut driver, &setting);
@@ -212,7 +221,7 @@ proptest! {
 
     /// The same seed produces the same run.
     #[test]
-    fn runs_are_deterministic(setting in settings(), seed: u64) {
+    fn runs_are_deterministic(setting in any_parameters(), seed: u64) {
         let run = || {
             let mut driver = setting.driver(seed);
             for _ in 0..150 {

@@ -19,8 +19,8 @@ use trireme_proxy_core::rbac::{RbacContext, denial_details};
 
 use crate::speed::measure;
 
-/// Calls `then` with a request that has `word` in its path, a header, its namespace and a claim.
-fn as_caller<T>(word: &str, then: impl FnOnce(&RbacContext<'_>) -> T) -> T {
+/// Calls `check` with a request that has `word` in its path, in a header, in its client's namespace and in a JWT claim.
+fn as_caller<T>(word: &str, check: impl FnOnce(&RbacContext<'_>) -> T) -> T {
     let mut head = RequestHead::get("shop", &format!("/{word}")).expect("valid");
     for value in ["other", word] {
         head.headers.append("x-team", value.parse().expect("valid"));
@@ -37,7 +37,7 @@ fn as_caller<T>(word: &str, then: impl FnOnce(&RbacContext<'_>) -> T) -> T {
         "payload".into(),
         Arc::new(json!({"groups": ["all", word]})),
     );
-    then(&RbacContext {
+    check(&RbacContext {
         head: Some(&head),
         peer: [10, 0, 0, 99].into(),
         client: [10, 0, 0, 99].into(),
@@ -158,7 +158,7 @@ fn hundred_policies_evaluate_quickly() {
                     false,
                 )
             };
-            let own = match kind {
+            let unique_condition = match kind {
                 "address" => AccessMatch::PeerAddress(Cidr {
                     address: [10, 0, 0, number].into(),
                     bits: 32,
@@ -168,7 +168,7 @@ fn hundred_policies_evaluate_quickly() {
             };
             (
                 AccessMatch::OneOf(vec![get.clone()]),
-                AccessMatch::OneOf(vec![own]),
+                AccessMatch::OneOf(vec![unique_condition]),
             )
         });
         let rules = AccessRules::new(AccessAction::Allow, policies(sides));

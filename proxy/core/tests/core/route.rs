@@ -27,7 +27,7 @@ fn host(name: &str, domains: &[&str]) -> VirtualHost {
 }
 
 fn cluster_of(configuration: &Arc<RouteConfiguration>, authority: &str) -> Option<String> {
-    let head = RequestHead::get(authority, "/").expect("valid");
+    let head = RequestHead::get(authority, "/").expect("test input should be valid");
     match find(configuration, &head, false, 0) {
         Lookup::Found(matched) => matched.cluster(&head).map(str::to_owned),
         _ => None,
@@ -48,7 +48,7 @@ fn the_most_specific_domain_wins() {
             ],
             ..RouteParts::default()
         })
-        .expect("valid"),
+        .expect("test input should be valid"),
     );
     for (authority, expected) in [
         ("www.foo.com", "exact"),
@@ -79,7 +79,7 @@ fn ports_are_ignored_where_configured() {
             ignore_port_in_host_matching: true,
             ..RouteParts::default()
         })
-        .expect("valid"),
+        .expect("test input should be valid"),
     );
     for authority in ["a.com", "a.com:80", "[::1]:80", "[::1]"] {
         assert_eq!(
@@ -96,7 +96,7 @@ fn duplicate_domain_is_rejected() {
         virtual_hosts: vec![host("a", &["x.com"]), host("b", &["X.com"])],
         ..RouteParts::default()
     })
-    .expect_err("refused");
+    .expect_err("a duplicate domain should be rejected");
     assert!(
         matches!(&error, ConfigError::DuplicateDomain { first, second, .. }
         if first == "a" && second == "b")
@@ -104,11 +104,11 @@ fn duplicate_domain_is_rejected() {
 }
 
 fn head(path: &str, headers: &[(&str, &str)]) -> RequestHead {
-    let mut head = RequestHead::get("h", path).expect("valid");
+    let mut head = RequestHead::get("h", path).expect("test input should be valid");
     for (name, value) in headers {
         head.headers.append(
-            HeaderName::from_bytes(name.as_bytes()).expect("valid"),
-            value.parse().expect("valid"),
+            HeaderName::from_bytes(name.as_bytes()).expect("test input should be valid"),
+            value.parse().expect("test input should be valid"),
         );
     }
     head
@@ -116,7 +116,7 @@ fn head(path: &str, headers: &[(&str, &str)]) -> RequestHead {
 
 #[test]
 fn paths_match_without_their_query() {
-    let regex = |text: &str| Regex::new(text).expect("valid");
+    let regex = |text: &str| Regex::new(text).expect("test input should be valid");
     for (path, request, case_sensitive, expected) in [
         (PathMatch::Prefix(Arc::from("/a")), "/abc?x", true, true),
         (PathMatch::Prefix(Arc::from("/A")), "/abc", true, false),
@@ -225,7 +225,9 @@ fn headers_match_like_envoy() {
         (
             HeaderMatcher::new(
                 "x-a",
-                string(StringMatch::Regex(Regex::new("[0-9,]+").expect("valid"))),
+                string(StringMatch::Regex(
+                    Regex::new("[0-9,]+").expect("test input should be valid"),
+                )),
             ),
             true,
         ),
@@ -330,7 +332,7 @@ proptest! {
             virtual_hosts: vec![host("a", &["a.*", "*.b", "c.d"]), host("any", &["*"])],
             ignore_port_in_host_matching: true,
             ..RouteParts::default()
-        }).expect("valid"));
+        }).expect("test input should be valid"));
         if let Some(head) = RequestHead::get(&authority, &path) {
             let once = format!("{:?}", find(&configuration, &head, false, draw));
             prop_assert_eq!(once, format!("{:?}", find(&configuration, &head, false, draw)));

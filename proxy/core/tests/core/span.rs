@@ -25,13 +25,13 @@ fn sampling_decision_propagates_in_either_header_format() {
         for _ in 0..2000 {
             let mut headers = Headers::new();
             let first = begin(&sampling(10), &mut headers, &mut rng);
-            let passed = headers
+            let forwarded = headers
                 .iter()
                 .filter(|(name, _)| name.as_str().starts_with(header_prefix));
-            let mut passed = passed
+            let mut forwarded = forwarded
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect();
-            let second = begin(&sampling(50), &mut passed, &mut rng);
+            let second = begin(&sampling(50), &mut forwarded, &mut rng);
             assert_eq!(
                 first.map(|it| (it.trace, Some(it.span))),
                 second.map(|it| (it.trace, it.parent))
@@ -69,8 +69,8 @@ fn incoming_context_is_honored_and_invalid_context_starts_new_trace() {
     ] {
         let mut headers = Headers::new();
         headers.insert(name, value.parse().expect("valid"));
-        let begun = begin(&sampling(100), &mut headers, &mut rng(1));
-        assert_eq!(begun.map(|it| it.parent), expected, "{value}");
-        assert_eq!(headers[name] == value, begun.is_none(), "{headers:?}");
+        let span_ids = begin(&sampling(100), &mut headers, &mut rng(1));
+        assert_eq!(span_ids.map(|it| it.parent), expected, "{value}");
+        assert_eq!(headers[name] == value, span_ids.is_none(), "{headers:?}");
     }
 }

@@ -33,9 +33,9 @@ pub fn measure(label: &str, mut work: impl FnMut()) -> f64 {
         start.elapsed().as_nanos() as f64 / f64::from(BATCH)
     };
     batch();
-    let each = (0..BATCHES).map(|_| batch()).fold(f64::INFINITY, f64::min);
-    println!("{label}: {each:.0} ns");
-    each
+    let per_item = (0..BATCHES).map(|_| batch()).fold(f64::INFINITY, f64::min);
+    println!("{label}: {per_item:.0} ns");
+    per_item
 }
 
 /// Measures a request from its head to the end of the response: ten routes of which the last matches, least request
@@ -85,7 +85,10 @@ fn a_request_costs_microseconds_at_most() {
         head.headers.insert(name, HeaderValue::from_static(value));
     }
     let mut effects = Vec::new();
-    let cluster = live.cluster("c", Nanos::ZERO).expect("there").clone();
+    let cluster = live
+        .cluster("c", Nanos::ZERO)
+        .expect("the cluster should exist")
+        .clone();
     let pool = PoolView {
         ready: true,
         ..PoolView::default()
@@ -93,7 +96,7 @@ fn a_request_costs_microseconds_at_most() {
     let clone = measure("cloning a request's head", || {
         std::hint::black_box(head.clone());
     });
-    let whole = measure(
+    let request_nanos = measure(
         "a complete request, including one clone of its head",
         || {
             let mut context = Context {
@@ -134,15 +137,15 @@ fn a_request_costs_microseconds_at_most() {
     let choose = measure("least request selection among ten hosts", || {
         std::hint::black_box(cluster.choose(&LbContext::default(), Nanos::ZERO, &mut rng));
     });
-    println!("decision logic only: {:.0} ns", whole - clone);
+    println!("decision logic only: {:.0} ns", request_nanos - clone);
     let bound = Duration::from_micros(100).as_nanos() as f64;
-    assert!(whole < bound && choose < bound);
+    assert!(request_nanos < bound && choose < bound);
 }
 
 /// The configuration of 10,000 endpoints takes about one megabyte.
 #[test]
 fn endpoints_are_compact() {
-    let each = size_of::<trireme_proxy_core::config::Endpoint>();
-    println!("an endpoint: {each} bytes");
-    assert!(each * 10_000 <= 1_500_000);
+    let per_item = size_of::<trireme_proxy_core::config::Endpoint>();
+    println!("an endpoint: {per_item} bytes");
+    assert!(per_item * 10_000 <= 1_500_000);
 }

@@ -78,7 +78,7 @@ impl Connection {
 }
 
 /// An upstream response.
-pub struct Received {
+pub struct UpstreamResponse {
     /// Response status.
     pub status: StatusCode,
     /// Response headers.
@@ -138,7 +138,7 @@ impl Outgoing {
 }
 
 /// An in-flight request. Resolves to the response head.
-pub struct Sending {
+pub struct ResponseFuture {
     connection: Option<Box<Connection>>,
     outgoing: Outgoing,
     method: Method,
@@ -156,7 +156,7 @@ pub fn send(
     extra: Option<(&HeaderName, &HeaderValue)>,
     body: Body,
     pool: Option<Rc<dyn Recycler>>,
-) -> Sending {
+) -> ResponseFuture {
     connection.requests += 1;
     let has_body = !body.is_end_stream();
     let length = body.size_hint().exact();
@@ -166,7 +166,7 @@ pub fn send(
         body: has_body.then(|| Box::new(body)),
         framing,
     };
-    Sending {
+    ResponseFuture {
         connection: Some(connection),
         outgoing,
         method: head.method.clone(),
@@ -176,8 +176,8 @@ pub fn send(
     }
 }
 
-impl Future for Sending {
-    type Output = Result<Received, SendError>;
+impl Future for ResponseFuture {
+    type Output = Result<UpstreamResponse, SendError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
@@ -211,7 +211,7 @@ impl Future for Sending {
                 }
                 if switching {
                     let (io, input, _) = connection.transport.into_parts();
-                    return Poll::Ready(Ok(Received {
+                    return Poll::Ready(Ok(UpstreamResponse {
                         status: received.status,
                         headers: received.headers,
                         body: Body::Boxed(Box::pin(GuardBody {
@@ -237,7 +237,7 @@ impl Future for Sending {
                 } else {
                     Body::Response(incoming)
                 };
-                return Poll::Ready(Ok(Received {
+                return Poll::Ready(Ok(UpstreamResponse {
                     status: received.status,
                     headers: received.headers,
                     body,

@@ -372,8 +372,8 @@ pub fn take_expect_continue(headers: &mut Headers) -> bool {
     expects
 }
 
-/// Percent-encodes, as browsers do, characters that are invalid in a URI but that some clients, such as Prometheus',
-/// leave unescaped.
+/// Percent-encodes the characters that are invalid in a URI but that some clients, such as Prometheus, leave unescaped.
+/// Browsers encode them in the same way.
 #[must_use]
 pub fn escape_target(target: &[u8]) -> Bytes {
     let mut escaped = BytesMut::with_capacity(target.len() + 16);

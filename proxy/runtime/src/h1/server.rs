@@ -76,7 +76,7 @@ pub enum Ended {
     /// The client or the proxy closed the connection between requests.
     Closed,
     /// A request head was rejected.
-    Refused(HeadError),
+    Rejected(HeadError),
     /// The idle timeout or the head timeout expired.
     TimedOut,
     /// The connection was upgraded to a tunnel, which has ended.
@@ -212,11 +212,11 @@ async fn read_head(
                     let bytes = head::take(&mut shared.transport.input, length);
                     return Poll::Ready(match head::request(&bytes, &options.limits) {
                         Ok(head) => Next::Head(head),
-                        Err(error) => Next::Ended(Ended::Refused(error)),
+                        Err(error) => Next::Ended(Ended::Rejected(error)),
                     });
                 }
                 Ok(None) => {}
-                Err(error) => return Poll::Ready(Next::Ended(Ended::Refused(error))),
+                Err(error) => return Poll::Ready(Next::Ended(Ended::Rejected(error))),
             }
             let empty = shared.transport.input.is_empty();
             if !empty && !timed_head {
@@ -265,12 +265,16 @@ async fn run_handler<F: Future<Output = Reply>>(
     .await
 }
 
-enum Written {
+enum WriteResult {
     Complete,
     Aborted,
 }
 
-async fn write_body(shared: &Rc<RefCell<Shared>>, mut framing: Framing, mut body: Body) -> Written {
+async fn write_body(
+    shared: &Rc<RefCell<Shared>>,
+    mut framing: Framing,
+    mut body: Body,
+) -> WriteResult {
     let mut complete = false;
     std::future::poll_fn(|context| {
         loop {
@@ -279,16 +283,18 @@ async fn write_body(shared: &Rc<RefCell<Shared>>, mut framing: Framing, mut body
                 let flushed = shared.borrow_mut().transport.poll_flush(context);
                 match flushed {
                     Poll::Ready(Ok(())) => {}
-                    Poll::Ready(Err(_)) => return Poll::Ready(Written::Aborted),
+                    Poll::Ready(Err(_)) => return Poll::Ready(WriteResult::Aborted),
                     Poll::Pending if complete => {
                         // A stalled client must not keep its slot on a shared upstream connection.
                         body = Body::Empty;
                         return Poll::Pending;
                     }
-                    Poll::Pending => return body.poll_expired(context).map(|()| Written::Aborted),
+                    Poll::Pending => {
+                        return body.poll_expired(context).map(|()| WriteResult::Aborted);
+                    }
                 }
                 if complete {
-                    return Poll::Ready(Written::Complete);
+                    return Poll::Ready(WriteResult::Complete);
                 }
             }
             // `shared` must not be borrowed here: the response body may be the request body, echoed.
@@ -302,27 +308,27 @@ async fn write_body(shared: &Rc<RefCell<Shared>>, mut framing: Framing, mut body
                         )
                         .is_err()
                     {
-                        return Poll::Ready(Written::Aborted);
+                        return Poll::Ready(WriteResult::Aborted);
                     }
                 }
                 Poll::Ready(None) => {
                     if encode::end(&mut shared.borrow_mut().transport.output, framing).is_err() {
-                        return Poll::Ready(Written::Aborted);
+                        return Poll::Ready(WriteResult::Aborted);
                     }
                     complete = true;
                 }
                 Poll::Ready(Some(Err(_))) => {
                     // The response cannot be completed. Resetting the connection signals that to the client.
                     let _ = shared.borrow_mut().transport.poll_flush(context);
-                    return Poll::Ready(Written::Aborted);
+                    return Poll::Ready(WriteResult::Aborted);
                 }
                 Poll::Pending => {
                     let mut shared = shared.borrow_mut();
                     if let Poll::Ready(Err(_)) = shared.transport.poll_flush(context) {
-                        return Poll::Ready(Written::Aborted);
+                        return Poll::Ready(WriteResult::Aborted);
                     }
                     if shared.decoder.is_done() && shared.poll_disconnected(context).is_ready() {
-                        return Poll::Ready(Written::Aborted);
+                        return Poll::Ready(WriteResult::Aborted);
                     }
                     return Poll::Pending;
                 }
@@ -400,7 +406,7 @@ where
         let head = match read_head(&shared, &mut deadline, &mut closing, &options).await {
             Next::Head(head) => head,
             Next::Ended(ended) => {
-                if let Ended::Refused(error) = ended {
+                if let Ended::Rejected(error) = ended {
                     reject(&shared, error.status(), &options).await;
                 }
                 return ended;
@@ -408,7 +414,7 @@ where
         };
         deadline.set(None);
         served += 1;
-        let (method, wants_upgrade) = (head.method.clone(), head.upgrade);
+        let (method, upgrade_requested) = (head.method.clone(), head.upgrade);
         let (mut close, http_10) = (head.close, head.http_10);
         let sequence = {
             let mut shared = shared.borrow_mut();
@@ -443,7 +449,7 @@ where
             mut headers,
             body,
         } = reply.response;
-        if let Some((upstream, early)) = reply.upgrade.filter(|_| wants_upgrade) {
+        if let Some((upstream, early)) = reply.upgrade.filter(|_| upgrade_requested) {
             let (downstream, input, unsent) = {
                 let mut shared = shared.borrow_mut();
                 let protocol = headers.get(UPGRADE).cloned();
@@ -503,7 +509,7 @@ where
             )
         };
         close |= framing == Framing::UntilClose;
-        if let Written::Aborted = write_body(&shared, framing, body).await {
+        if let WriteResult::Aborted = write_body(&shared, framing, body).await {
             return Ended::Aborted;
         }
         if close {

@@ -30,8 +30,8 @@ use crate::net::Stream;
 
 /// Maximum number of reads per poll, so that other tasks on the worker are not starved.
 const MAX_READS_PER_POLL: u32 = 4;
-/// How long an upstream may leave its connection window empty before the connection counts as stalled. It is longer than
-/// a usual round trip; a false positive costs one more connection.
+/// How long an upstream may leave its connection window at zero before the connection counts as stalled. The threshold
+/// is longer than a usual round trip. A false positive only causes one more connection to be opened.
 const WINDOW_STALL_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// Handle for sending requests on a connection.
@@ -48,7 +48,7 @@ impl Drop for Sender {
 /// Future that performs a connection's I/O. It must be polled.
 pub struct Driver {
     shared: Shared,
-    clock: Timers,
+    timers: Timers,
     coalescer: WriteCoalescer,
 }
 
@@ -76,14 +76,14 @@ pub fn connect(io: Stream, http2: &Http2Options) -> (Sender, Driver) {
     let timeout = http2.keepalive_timeout.unwrap_or(KEEPALIVE_TIMEOUT);
     let driver = Driver {
         shared: shared.clone(),
-        clock: Timers::new(None, http2.keepalive_interval, timeout),
+        timers: Timers::new(None, http2.keepalive_interval, timeout),
         coalescer: WriteCoalescer::default(),
     };
     (Sender(shared), driver)
 }
 
 /// An upstream response whose head has arrived and whose body is still streaming.
-pub struct Received {
+pub struct UpstreamResponse {
     /// Response status.
     pub status: StatusCode,
     /// Response headers.
@@ -104,7 +104,7 @@ pub enum SendError {
 }
 
 /// An in-flight request. Resolves to the response head.
-pub struct Sending {
+pub struct ResponseFuture {
     stream: Option<(Handle, Option<Outgoing>)>,
 }
 
@@ -138,7 +138,7 @@ impl Sender {
         https: bool,
         extra: Option<(&HeaderName, &HeaderValue)>,
         body: Body,
-    ) -> Result<Sending, Body> {
+    ) -> Result<ResponseFuture, Body> {
         let (end, length) = (body.is_end_stream(), body.size_hint().exact());
         let mut connection = self.0.borrow_mut();
         let connection = &mut *connection;
@@ -182,14 +182,14 @@ impl Sender {
             stream_id,
             abort_reason: Reason::CANCEL,
         };
-        Ok(Sending {
+        Ok(ResponseFuture {
             stream: Some((handle, (!end).then(|| Outgoing::new(body)))),
         })
     }
 }
 
-impl Future for Sending {
-    type Output = Result<Received, SendError>;
+impl Future for ResponseFuture {
+    type Output = Result<UpstreamResponse, SendError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
@@ -219,7 +219,7 @@ impl Future for Sending {
                     }
                     _ => Body::Empty,
                 };
-                Poll::Ready(Ok(Received {
+                Poll::Ready(Ok(UpstreamResponse {
                     status,
                     headers,
                     body,
@@ -255,7 +255,7 @@ impl Driver {
                 Poll::Ready(Ok(_)) | Poll::Pending => {}
             }
             let busy = !connection.streams.is_empty();
-            let clock = self.clock.poll(&mut connection, busy, context);
+            let clock = self.timers.poll(&mut connection, busy, context);
             if let Poll::Ready(Err(_) | Ok(Ended::TimedOut | Ended::Closed)) = clock {
                 return Poll::Ready(());
             }

@@ -27,9 +27,9 @@ pub const MAX_UNSENT_BYTES: usize = 64 * 1024;
 const MAX_UNSENT_CONTROL_BYTES: usize = 256 * 1024;
 /// Number of locally reset streams that are remembered so that their late frames can be ignored.
 const MAX_REMEMBERED_RESETS: usize = 1024;
-/// Rapid Reset limit (CVE-2023-44487): the number of streams per `EARLY_RESET_WINDOW` that may be reset without a
-/// response while younger than that window. Each completed response allows one more. Envoy similarly closes a
-/// connection when half of 500 streams are reset within a second of opening.
+/// Rapid Reset limit (CVE-2023-44487): the maximum number of early resets per `EARLY_RESET_WINDOW`. A reset is early if
+/// its stream has no response and is younger than that window. Each completed response allows one more early reset.
+/// Envoy similarly closes a connection when half of 500 streams are reset within a second of opening.
 const MAX_EARLY_RESETS: u32 = 250;
 pub(super) const EARLY_RESET_WINDOW: Duration = Duration::from_secs(1);
 
@@ -59,7 +59,7 @@ pub struct Options {
 
 /// The reason that a connection failed.
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
-pub enum Broken {
+pub enum ConnectionError {
     /// The peer violated the protocol.
     #[error("{1} ({0})")]
     Protocol(Reason, &'static str),
@@ -68,7 +68,7 @@ pub enum Broken {
     Connection(io::ErrorKind),
     /// The peer did not acknowledge a keepalive PING.
     #[error("timed out waiting for a PING acknowledgement")]
-    Silent,
+    PingTimeout,
 }
 
 /// An error caused by a received frame (RFC 9113 §5.4).
@@ -122,7 +122,7 @@ pub struct Connection {
     /// Highest stream ID that the peer has opened.
     pub(super) last_peer_stream: u32,
     /// ID of the next locally opened stream, or `None` when IDs are exhausted.
-    next: Option<u32>,
+    next_stream_id: Option<u32>,
     pub(super) send_window: Window,
     /// When `send_window` ran out, if the peer has not replenished it since.
     pub(super) exhausted_since: Option<Instant>,
@@ -142,7 +142,7 @@ pub struct Connection {
     goaway_received: bool,
     ping_acked: bool,
     had_input: bool,
-    broken: Option<Broken>,
+    error: Option<ConnectionError>,
     new_requests: Vec<NewRequest>,
     driver: Option<Waker>,
     driving: bool,
@@ -190,7 +190,7 @@ impl Connection {
             settings_acked: false,
             partial_headers: None,
             last_peer_stream: 0,
-            next: Some(1),
+            next_stream_id: Some(1),
             send_window: Window::new(frame::DEFAULT_WINDOW),
             exhausted_since: None,
             unreported: 0,
@@ -208,7 +208,7 @@ impl Connection {
             goaway_received: false,
             ping_acked: false,
             had_input: false,
-            broken: None,
+            error: None,
             new_requests: Vec::new(),
             driver: None,
             driving: false,
@@ -219,8 +219,11 @@ impl Connection {
 
     /// Reads once and processes the received frames. Returns 0 at EOF. Also returns `Pending` while too much output is
     /// unsent.
-    pub(super) fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<usize, Broken>> {
-        if let Some(broken) = self.broken {
+    pub(super) fn poll_read(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<usize, ConnectionError>> {
+        if let Some(broken) = self.error {
             return Poll::Ready(Err(broken));
         }
         if self.is_read_paused() {
@@ -228,7 +231,9 @@ impl Connection {
         }
         let read = match ready!(self.transport.poll_fill(context)) {
             Ok(read) => read,
-            Err(error) => return Poll::Ready(Err(self.fail(Broken::Connection(error.kind())))),
+            Err(error) => {
+                return Poll::Ready(Err(self.fail(ConnectionError::Connection(error.kind()))));
+            }
         };
         if read > 0 {
             self.had_input = true;
@@ -245,7 +250,7 @@ impl Connection {
     }
 
     /// Processes all complete frames in the input buffer.
-    pub(super) fn process_input(&mut self) -> Result<(), Broken> {
+    pub(super) fn process_input(&mut self) -> Result<(), ConnectionError> {
         // Move the buffer out of `self` so that frames can be parsed in place.
         let mut input = std::mem::take(&mut self.transport.input);
         let mut at = 0;
@@ -256,7 +261,7 @@ impl Connection {
         }
         result.map_err(|(reason, message)| {
             frame::put_goaway(&mut self.transport.output, self.last_peer_stream, reason);
-            self.fail(Broken::Protocol(reason, message))
+            self.fail(ConnectionError::Protocol(reason, message))
         })
     }
 
@@ -293,14 +298,17 @@ impl Connection {
     }
 
     /// Writes pending output and wakes the streams that were waiting for buffer space.
-    pub(super) fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Broken>> {
+    pub(super) fn poll_flush(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), ConnectionError>> {
         let result = self.transport.poll_flush(context);
         if self.transport.unsent() < MAX_UNSENT_BYTES && self.send_window.available() > 0 {
             self.unblock();
         }
         match ready!(result) {
             Ok(()) => Poll::Ready(Ok(())),
-            Err(error) => Poll::Ready(Err(self.fail(Broken::Connection(error.kind())))),
+            Err(error) => Poll::Ready(Err(self.fail(ConnectionError::Connection(error.kind())))),
         }
     }
 
@@ -332,23 +340,23 @@ impl Connection {
     }
 
     /// Marks the connection as failed and notifies every stream.
-    pub(super) fn fail(&mut self, broken: Broken) -> Broken {
-        if self.broken.is_none() {
-            self.broken = Some(broken);
+    pub(super) fn fail(&mut self, error: ConnectionError) -> ConnectionError {
+        if self.error.is_none() {
+            self.error = Some(error);
             for stream in self.streams.values_mut() {
-                stream.abort(match broken {
-                    Broken::Protocol(_, message) => Lost::Protocol(message),
-                    Broken::Connection(kind) => Lost::Connection(kind),
-                    Broken::Silent => Lost::Connection(io::ErrorKind::TimedOut),
+                stream.abort(match error {
+                    ConnectionError::Protocol(_, message) => Lost::Protocol(message),
+                    ConnectionError::Connection(kind) => Lost::Connection(kind),
+                    ConnectionError::PingTimeout => Lost::Connection(io::ErrorKind::TimedOut),
                 });
             }
         }
-        broken
+        error
     }
 
     /// Handles EOF from the peer by failing the connection.
     pub(super) fn on_eof(&mut self) {
-        self.fail(Broken::Connection(io::ErrorKind::UnexpectedEof));
+        self.fail(ConnectionError::Connection(io::ErrorKind::UnexpectedEof));
     }
 
     /// Frees the buffers of an idle connection.
@@ -405,7 +413,7 @@ impl Connection {
 
     /// Returns true if neither side may open new streams.
     pub(super) fn is_closing(&self) -> bool {
-        self.broken.is_some()
+        self.error.is_some()
             || self.goaway_received
             || self
                 .goaway_sent
@@ -435,7 +443,7 @@ impl Connection {
 
     /// Returns true if a new stream can be opened.
     pub(super) fn is_open(&self) -> bool {
-        self.broken.is_none() && !self.goaway_received && self.next.is_some()
+        self.error.is_none() && !self.goaway_received && self.next_stream_id.is_some()
     }
 
     /// Returns the peer's limit of concurrent streams, or `None` before its SETTINGS have arrived.
@@ -448,8 +456,8 @@ impl Connection {
         if !self.is_open() {
             return None;
         }
-        let stream_id = self.next?;
-        self.next = stream_id
+        let stream_id = self.next_stream_id?;
+        self.next_stream_id = stream_id
             .checked_add(2)
             .filter(|next| *next <= frame::MAX_STREAM);
         let stream = self.stream(method);
@@ -465,12 +473,12 @@ impl Connection {
         let Some(stream) = self.streams.get_mut(&stream_id) else {
             return 0;
         };
-        let own = stream.send_window.available();
+        let stream_window = stream.send_window.available();
         let buffer_space = MAX_UNSENT_BYTES.saturating_sub(unsent);
         let shared = self.send_window.available().min(buffer_space);
-        let limit = own.min(shared).min(self.peer.max_payload);
+        let limit = stream_window.min(shared).min(self.peer.max_payload);
         // A stream that is blocked on its own window is woken by its WINDOW_UPDATE and need not be queued.
-        if own > 0 && limit == 0 && !stream.blocked {
+        if stream_window > 0 && limit == 0 && !stream.blocked {
             stream.blocked = true;
             self.blocked.push(stream_id);
         }
@@ -544,7 +552,7 @@ impl Connection {
         if stream.counted {
             self.open -= 1;
         }
-        if stream.lost.is_none() && self.broken.is_none() {
+        if stream.lost.is_none() && self.error.is_none() {
             if !stream.sent {
                 self.remember_reset(stream_id, abort_reason);
             } else if !stream.received {
@@ -570,10 +578,10 @@ impl Connection {
     fn early_reset(&mut self) -> Result<(), (Reason, &'static str)> {
         if self.role == Role::Server {
             let now = Instant::now();
-            let period = self
+            let in_window = self
                 .early_resets_since
                 .is_some_and(|since| now < since + EARLY_RESET_WINDOW);
-            if !period {
+            if !in_window {
                 (self.early_resets, self.early_resets_since) = (0, Some(now));
             }
             self.early_resets += 1;

@@ -166,7 +166,7 @@ impl Block {
         if is_connection_specific(&name) {
             self.malformed = Some("connection-specific header");
         } else if name == TE && !value.as_bytes().eq_ignore_ascii_case(b"trailers") {
-            self.malformed = Some("TE is not trailers");
+            self.malformed = Some("the TE header has a value other than \"trailers\"");
         } else {
             if self.headers.is_empty() {
                 self.headers.reserve(SPARE_HEADERS);
@@ -225,7 +225,7 @@ impl Block {
         }
         let host = if self.headers.contains_key(HOST) {
             if self.headers.get_all(HOST).count() > 1 {
-                return malformed("more than one host");
+                return malformed("more than one Host header");
             }
             self.headers.remove(HOST)
         } else {

@@ -14,7 +14,7 @@ use http::{HeaderValue, Method, StatusCode};
 use http_body::Body as _;
 use tokio::time::Instant;
 
-use super::connection::{Broken, Connection, NewRequest, Options, Role};
+use super::connection::{Connection, ConnectionError, NewRequest, Options, Role};
 use super::frame::{self, Reason};
 use super::message::{Request, is_connection_specific};
 use super::stream::{Handle, Incoming, Outgoing, Shared};
@@ -98,7 +98,7 @@ async fn serve_stream(
         else {
             return;
         };
-        stream.answered = true;
+        stream.response_started = true;
         stream.sent = end;
         let output = &mut connection.transport.output;
         let at = frame::begin_headers(output);
@@ -174,7 +174,7 @@ impl Timers {
         connection: &mut Connection,
         busy: bool,
         context: &mut Context<'_>,
-    ) -> Poll<Result<Ended, Broken>> {
+    ) -> Poll<Result<Ended, ConnectionError>> {
         if let Some(interval) = self.interval {
             if connection.had_input() {
                 self.ping_pending &= !connection.ping_acked();
@@ -184,7 +184,7 @@ impl Timers {
             }
             while self.keepalive.poll(context).is_ready() {
                 if self.ping_pending {
-                    return Poll::Ready(Err(connection.fail(Broken::Silent)));
+                    return Poll::Ready(Err(connection.fail(ConnectionError::PingTimeout)));
                 }
                 self.ping_pending = true;
                 connection.ping();
@@ -216,7 +216,7 @@ pub async fn serve<H, F>(
     transport: Transport,
     config: ServerConfig,
     handler: H,
-) -> Result<Ended, Broken>
+) -> Result<Ended, ConnectionError>
 where
     H: Fn(Request, Body) -> F,
     F: Future<Output = Response>,
@@ -230,7 +230,7 @@ where
     let graceful = match ended {
         Ok(_) => true,
         // Give the client a chance to read the GOAWAY that reports its protocol error.
-        Err(broken) => matches!(broken, Broken::Protocol(..)),
+        Err(error) => matches!(error, ConnectionError::Protocol(..)),
     };
     if graceful {
         linger(&shared).await;
@@ -242,24 +242,24 @@ async fn serve_streams<H, F>(
     shared: &Shared,
     config: &ServerConfig,
     handler: H,
-) -> Result<Ended, Broken>
+) -> Result<Ended, ConnectionError>
 where
     H: Fn(Request, Body) -> F,
     F: Future<Output = Response>,
 {
-    let begin = |arrived: NewRequest| {
+    let begin = |new_requests: NewRequest| {
         let handle = Handle {
             connection: shared.clone(),
-            stream_id: arrived.stream,
+            stream_id: new_requests.stream,
             abort_reason: Reason::CANCEL,
         };
-        let body = if arrived.ended {
+        let body = if new_requests.ended {
             Body::Empty
         } else {
-            Body::Stream(Incoming::for_request(shared, arrived.stream))
+            Body::Stream(Incoming::for_request(shared, new_requests.stream))
         };
-        let method = arrived.request.method.clone();
-        let handling = handler(arrived.request, body);
+        let method = new_requests.request.method.clone();
+        let handling = handler(new_requests.request, body);
         serve_stream(handle, method, &config.resetting, handling)
     };
     let mut timers = Timers::new(
@@ -269,7 +269,7 @@ where
     );
     let mut coalescer = WriteCoalescer::default();
     let mut streams = FuturesUnordered::new();
-    let mut arrived = Vec::new();
+    let mut new_requests = Vec::new();
     let drain_started = pin!(config.drain.started());
     let mut drain_started = PollOnWake::new(drain_started);
     let mut draining = false;
@@ -288,12 +288,12 @@ where
                     break Poll::Ready(initial_result.map(|()| Ended::Closed));
                 }
                 Poll::Ready(Ok(0)) => break Poll::Ready(Ok(Ended::Closed)),
-                Poll::Ready(Err(broken)) => break Poll::Ready(Err(broken)),
+                Poll::Ready(Err(error)) => break Poll::Ready(Err(error)),
                 Poll::Ready(Ok(_)) | Poll::Pending => {}
             }
-            connection.take_requests(&mut arrived);
+            connection.take_requests(&mut new_requests);
             drop(connection);
-            for one in arrived.drain(..) {
+            for one in new_requests.drain(..) {
                 streams.push(begin(one));
             }
             let mut pinned = Pin::new(&mut streams);
@@ -315,9 +315,9 @@ where
                 break Poll::Ready(result);
             }
             if !coalescer.should_defer(&connection, context)
-                && let Poll::Ready(Err(broken)) = connection.poll_flush(context)
+                && let Poll::Ready(Err(error)) = connection.poll_flush(context)
             {
-                break Poll::Ready(Err(broken));
+                break Poll::Ready(Err(error));
             }
             if streams.is_empty() && connection.is_closing() {
                 break Poll::Ready(Ok(Ended::Closed));

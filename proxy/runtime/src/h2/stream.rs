@@ -61,17 +61,17 @@ impl Lost {
 
 /// Time at which a stream was opened. Its `Debug` output omits the value, so that stream states can be compared as
 /// text.
-pub(super) struct Began(Instant);
+pub(super) struct OpenedAt(Instant);
 
-impl Began {
+impl OpenedAt {
     pub fn elapsed(&self) -> Duration {
         self.0.elapsed()
     }
 }
 
-impl fmt::Debug for Began {
+impl fmt::Debug for OpenedAt {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("Began")
+        out.write_str("OpenedAt")
     }
 }
 
@@ -87,22 +87,22 @@ pub struct Stream {
     /// True once the local side of the stream has ended.
     pub(super) sent: bool,
     /// True once the peer's request or response head has arrived.
-    pub(super) headed: bool,
+    pub(super) head_received: bool,
     /// True once the local response head has been sent.
-    pub(super) answered: bool,
+    pub(super) response_started: bool,
     /// True if the stream counts towards the peer's limit of concurrent streams.
     pub(super) counted: bool,
     /// True if the stream is waiting for the connection window or for output buffer space.
     pub(super) blocked: bool,
     /// True if the reader has been dropped, so incoming data is discarded.
-    pub(super) discards: bool,
+    pub(super) discards_data: bool,
     /// Number of body bytes still expected according to `Content-Length`.
     pub(super) remaining: Option<u64>,
     pub(super) trailers: Option<Box<HeaderMap>>,
     pub(super) lost: Option<Lost>,
-    pub(super) began: Began,
+    pub(super) opened_at: OpenedAt,
     informational: u32,
-    ours: bool,
+    locally_initiated: bool,
     head: Option<(StatusCode, Headers)>,
     queue: VecDeque<Bytes>,
     queued: usize,
@@ -119,17 +119,17 @@ impl Stream {
             unreported: 0,
             received: false,
             sent: false,
-            headed: peer_initiated,
-            answered: false,
+            head_received: peer_initiated,
+            response_started: false,
             counted: false,
             blocked: false,
-            discards: false,
+            discards_data: false,
             remaining: None,
             trailers: None,
             lost: None,
-            began: Began(Instant::now()),
+            opened_at: OpenedAt(Instant::now()),
             informational: 0,
-            ours: !peer_initiated,
+            locally_initiated: !peer_initiated,
             head: None,
             queue: VecDeque::new(),
             queued: 0,
@@ -153,7 +153,7 @@ impl Stream {
     /// Marks the stream as aborted and drops its unread data.
     pub(super) fn abort(&mut self, cause: Lost) {
         self.wake();
-        if self.ours && self.received {
+        if self.locally_initiated && self.received {
             // The response is complete. The peer only declined the rest of the request (§8.1).
             self.sent = true;
             return;
@@ -202,7 +202,7 @@ impl Stream {
     }
 
     pub(super) fn set_response_head(&mut self, status: StatusCode, headers: Headers) {
-        self.headed = true;
+        self.head_received = true;
         self.head = Some((status, headers));
     }
 
@@ -363,7 +363,7 @@ impl Drop for Incoming {
         }
         let mut connection = self.connection.borrow_mut();
         if let Some(stream) = connection.streams.get_mut(&self.stream_id) {
-            stream.discards = true;
+            stream.discards_data = true;
             stream.queue.clear();
             let queued = std::mem::take(&mut stream.queued);
             connection.consumed(self.stream_id, queued);

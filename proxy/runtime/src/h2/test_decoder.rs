@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::BytesMut;
 use http::Method;
 
-use super::connection::{Broken, Connection, Options, Role};
+use super::connection::{Connection, ConnectionError, Options, Role};
 use super::message::Request;
 use crate::h1::Transport;
 
@@ -19,16 +19,19 @@ pub struct Decoded {
     /// All bytes that the connection sent to the peer.
     pub output: Vec<u8>,
     /// The connection error, if there was one.
-    pub broken: Option<Broken>,
+    pub error: Option<ConnectionError>,
 }
 
 /// Feeds a client's bytes to a server connection, chunk by chunk.
-pub fn by_server<'a>(chunks: impl IntoIterator<Item = &'a [u8]>, options: Options) -> Decoded {
+pub fn decode_as_server<'a>(
+    chunks: impl IntoIterator<Item = &'a [u8]>,
+    options: Options,
+) -> Decoded {
     read(Role::Server, &[], chunks, options)
 }
 
 /// Feeds a server's bytes, chunk by chunk, to a client connection that has sent `requests`.
-pub fn by_client<'a>(
+pub fn decode_as_client<'a>(
     requests: &[Method],
     chunks: impl IntoIterator<Item = &'a [u8]>,
     options: Options,
@@ -47,20 +50,20 @@ fn read<'a>(
     for method in requests {
         let _ = connection.open(method.clone());
     }
-    let mut arrived = Vec::new();
+    let mut new_requests = Vec::new();
     let mut output = std::mem::take(&mut connection.transport.output);
-    let mut broken = None;
+    let mut error = None;
     for chunk in chunks {
         connection.transport.input.extend_from_slice(chunk);
-        broken = connection.process_input().err();
-        connection.take_requests(&mut arrived);
+        error = connection.process_input().err();
+        connection.take_requests(&mut new_requests);
         output.append(&mut connection.transport.output);
-        if broken.is_some() {
+        if error.is_some() {
             break;
         }
     }
     Decoded {
-        requests: arrived
+        requests: new_requests
             .into_iter()
             .map(|one| (one.stream, one.request, one.ended))
             .collect(),
@@ -70,6 +73,6 @@ fn read<'a>(
             .map(|(stream_id, stream)| (*stream_id, format!("{stream:?}")))
             .collect(),
         output,
-        broken,
+        error,
     }
 }

@@ -138,14 +138,14 @@ impl Resolver {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
-        let whole = format!("{name}.");
+        let complete = format!("{name}.");
         let searched = self
             .search
             .iter()
             .map(|domain| format!("{name}.{}.", domain.trim_matches('.')));
         let mut names: Vec<String> = searched.collect();
         let first = name.matches('.').count() >= self.ndots;
-        names.insert(if first { 0 } else { names.len() }, whole);
+        names.insert(if first { 0 } else { names.len() }, complete);
         names
     }
 
@@ -182,7 +182,7 @@ impl Resolver {
                         ttl_secs = both.into_iter().flatten().min();
                     }
                     Ok(_) => {}
-                    Err(failed) => error = Some(failed),
+                    Err(query_error) => error = Some(query_error),
                 }
             }
             if !addresses.is_empty() {
@@ -213,7 +213,7 @@ impl Resolver {
                             error = io::Error::other(format!("DNS server {server} returned {code}"))
                         }
                     },
-                    Ok(Err(failed)) => error = failed,
+                    Ok(Err(query_error)) => error = query_error,
                     Err(_) => error = io::Error::from(io::ErrorKind::TimedOut),
                 }
             }
@@ -270,9 +270,9 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
     stream.write_all(&length.to_be_bytes()).await?;
     stream.write_all(&bytes).await?;
     let length = stream.read_u16().await?;
-    let mut whole = vec![0; length.into()];
-    stream.read_exact(&mut whole).await?;
-    let message = Message::from_vec(&whole).map_err(io::Error::other)?;
+    let mut complete = vec![0; length.into()];
+    stream.read_exact(&mut complete).await?;
+    let message = Message::from_vec(&complete).map_err(io::Error::other)?;
     match matches_query(&query, &message) {
         true => Ok(message),
         false => Err(io::Error::other(format!(

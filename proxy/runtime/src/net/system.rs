@@ -64,8 +64,8 @@ fn bind_socket(address: SocketAddr, options: ListenOptions) -> io::Result<Socket
             Ok(())
         };
         if let Err(error) = v4.and(v6) {
-            // This is not fatal: without the capability, redirected connections still report their original
-            // destination.
+            // This is not fatal: without the `CAP_NET_ADMIN` capability, connections redirected by NAT still report
+            // their original destination.
             tracing::debug!(%error, %address, "failed to make the listening socket transparent");
         }
     }
@@ -103,9 +103,9 @@ fn original_destination(stream: &TcpStream, local: SocketAddr) -> SocketAddr {
         .map_or(local, unmapped)
 }
 
-/// Switches a host-local connection, such as a sidecar's to its application, to Reno congestion control. Such a path
-/// has no loss or queueing, but the host's default algorithm would still model it for every packet. With BBR that is a
-/// seventh of the cost of a message.
+/// Switches a host-local connection, such as one from a sidecar to its application, to Reno congestion control. Such a
+/// path has no loss or queueing, but the host's default algorithm would still update its model for every packet. With
+/// BBR, that work is a seventh of the CPU cost of a message.
 fn use_reno(socket: &impl AsFd) {
     // Reno is built into every kernel and available to unprivileged users.
     let _ = SockRef::from(socket).set_tcp_congestion(b"reno");
@@ -174,7 +174,8 @@ pub(super) async fn connect(
     {
         let descriptor = socket.as_fd();
         let raw = SockRef::from(&descriptor);
-        // Binding a non-local address needs the capability. A local one, such as 127.0.0.6, does not.
+        // Binding a non-local address needs a transparent socket, and therefore `CAP_NET_ADMIN`. Binding a local
+        // address, such as 127.0.0.6, needs neither.
         let transparent = if source.is_ipv4() {
             raw.set_ip_transparent_v4(true)
         } else {

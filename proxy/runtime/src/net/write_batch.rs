@@ -1,8 +1,9 @@
 //! Write batching: under load, a worker defers small writes and sends them together after it has processed all ready
 //! events.
 //!
-//! A send executes about as much kernel code as a request executes proxy code, and each evicts the other from the CPU
-//! caches. Back-to-back sends are cheaper, and a peer on the same host is woken once for many messages.
+//! A `send` system call executes about as much kernel code as a request executes proxy code, so alternating between the
+//! two evicts both from the CPU caches. Back-to-back sends are cheaper, and a peer on the same host is woken once for
+//! many messages.
 
 use std::cell::RefCell;
 use std::io;
@@ -135,12 +136,12 @@ pub async fn run() {
 /// A TCP connection whose small writes may be batched. Flushing does not force them out, but shutting down does.
 pub struct Socket {
     /// Declared first so that it is dropped while the socket is still open.
-    unsent: Owned,
+    unsent: UnsentGuard,
     stream: TcpStream,
 }
 
 /// The socket owner's reference to the pending message. Dropping it hands unsent bytes over to the batch.
-struct Owned(Message);
+struct UnsentGuard(Message);
 
 impl Socket {
     pub fn new(stream: TcpStream) -> Self {
@@ -153,7 +154,7 @@ impl Socket {
         };
         Self {
             stream,
-            unsent: Owned(Rc::new(RefCell::new(unsent))),
+            unsent: UnsentGuard(Rc::new(RefCell::new(unsent))),
         }
     }
 
@@ -224,7 +225,7 @@ impl AsyncWrite for Socket {
     }
 }
 
-impl Drop for Owned {
+impl Drop for UnsentGuard {
     fn drop(&mut self) {
         let mut unsent = self.0.borrow_mut();
         if let Some(waiting) = unsent.waiting.take() {
@@ -270,13 +271,13 @@ mod tests {
     fn connected(test: impl AsyncFnOnce(Socket, TcpStream)) {
         on_a_loaded_worker(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let ours = TcpStream::connect(listener.local_addr().unwrap())
+            let socket = TcpStream::connect(listener.local_addr().unwrap())
                 .await
                 .unwrap();
-            SockRef::from(&ours).set_send_buffer_size(8192).unwrap();
+            SockRef::from(&socket).set_send_buffer_size(8192).unwrap();
             let other = listener.accept().await.unwrap().0;
             tokio::task::yield_now().await;
-            test(Socket::new(ours), other).await;
+            test(Socket::new(socket), other).await;
         });
     }
 
@@ -298,8 +299,8 @@ mod tests {
 
     #[test]
     fn accepted_bytes_arrive_without_further_polling() {
-        connected(async |mut ours, mut other| {
-            let accepted = fill(&mut ours).await;
+        connected(async |mut socket, mut other| {
+            let accepted = fill(&mut socket).await;
             let mut arrived = vec![0; accepted.len()];
             other.read_exact(&mut arrived).await.unwrap();
             assert!(arrived == accepted);
@@ -309,16 +310,16 @@ mod tests {
     #[test]
     fn accepted_bytes_arrive_before_eof() {
         for dropped in [false, true] {
-            connected(async |mut ours, mut other| {
-                let (mut accepted, mut arrived) = (fill(&mut ours).await, Vec::new());
+            connected(async |mut socket, mut other| {
+                let (mut accepted, mut arrived) = (fill(&mut socket).await, Vec::new());
                 let ending = async {
                     if !dropped {
-                        ours.write_all(&[1; 5000]).await.unwrap();
-                        ours.write_all(b"last").await.unwrap();
-                        ours.shutdown().await.unwrap();
+                        socket.write_all(&[1; 5000]).await.unwrap();
+                        socket.write_all(b"last").await.unwrap();
+                        socket.shutdown().await.unwrap();
                         accepted.extend([1; 5000].iter().chain(b"last"));
                     }
-                    drop(ours);
+                    drop(socket);
                 };
                 tokio::join!(ending, other.read_to_end(&mut arrived))
                     .1
@@ -330,13 +331,13 @@ mod tests {
 
     #[test]
     fn lost_message_fails_next_write() {
-        connected(async |mut ours, other| {
-            fill(&mut ours).await;
+        connected(async |mut socket, other| {
+            fill(&mut socket).await;
             drop(other);
-            while !ours.unsent.0.borrow().bytes.is_empty() {
+            while !socket.unsent.0.borrow().bytes.is_empty() {
                 tokio::task::yield_now().await;
             }
-            assert!(matches!(ours.write(b"next").now_or_never(), Some(Err(_))));
+            assert!(matches!(socket.write(b"next").now_or_never(), Some(Err(_))));
         });
     }
 }

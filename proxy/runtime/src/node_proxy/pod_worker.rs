@@ -35,13 +35,13 @@ use crate::xds;
 pub(super) const ENROLLMENT_FILE: &str = "order.json";
 /// The same admin and status ports as a sidecar, so that scrapers and debugging tools work unchanged.
 const PORTS: [(u16, Scope); 4] = [
-    (15000, Scope::Everything),
+    (15000, Scope::All),
     (15020, Scope::Agent),
     (15021, Scope::Health),
     (15090, Scope::Metrics),
 ];
-/// Initial and maximum interval of the readiness poll, on which the pod's containers wait. It grows by 25% after each
-/// poll.
+/// Initial and maximum interval of the readiness poll. The pod's containers do not start until the worker reports
+/// readiness. The interval grows by 25% after each poll.
 const INITIAL_READY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_READY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for flushing the last spans after the pod is removed.
@@ -124,7 +124,7 @@ impl PodWorker {
         };
         for (port, scope) in PORTS {
             let ip: IpAddr = match identity.address {
-                _ if scope == Scope::Everything => Ipv4Addr::LOCALHOST.into(),
+                _ if scope == Scope::All => Ipv4Addr::LOCALHOST.into(),
                 IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                 IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
             };
@@ -163,7 +163,7 @@ impl PodWorker {
         Ok(())
     }
 
-    /// Reports the reason that the pod is not served yet, until it is.
+    /// Reports to the node agent why the pod is not served yet, and returns once the pod is served.
     async fn report_readiness(&self, worker: &Worker) {
         let mut delay = INITIAL_READY_POLL_INTERVAL;
         loop {

@@ -12,20 +12,20 @@ use trireme_proxy_core::format::{DEFAULT_ACCESS_LOG, Format, Operator, StreamInf
 
 /// Amount of buffered output that triggers a write.
 const FLUSH_THRESHOLD_BYTES: usize = 16 * 1024;
-/// Maximum time that a line stays buffered. It is shorter than Envoy's default of 10 s because it delays the output of
-/// `kubectl logs`.
+/// Maximum time that a line stays buffered. It is shorter than Envoy's default of 10 s because buffering delays the
+/// output of `kubectl logs`.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of open log sinks. A configuration normally has one or two.
 const MAX_FILES: usize = 16;
 
-enum Open {
+enum Output {
     Stdout,
     Stderr,
     File(Arc<str>, File),
 }
 
 struct Sink {
-    open: Open,
+    output: Output,
     lines: String,
 }
 
@@ -49,10 +49,10 @@ impl Default for Writer {
 impl Sink {
     fn write(&mut self) {
         // A full disk or a closed pipe must not stop traffic, so the lines are dropped.
-        let result = match &mut self.open {
-            Open::Stdout => std::io::stdout().lock().write_all(self.lines.as_bytes()),
-            Open::Stderr => std::io::stderr().lock().write_all(self.lines.as_bytes()),
-            Open::File(_, file) => file.write_all(self.lines.as_bytes()),
+        let result = match &mut self.output {
+            Output::Stdout => std::io::stdout().lock().write_all(self.lines.as_bytes()),
+            Output::Stderr => std::io::stderr().lock().write_all(self.lines.as_bytes()),
+            Output::File(_, file) => file.write_all(self.lines.as_bytes()),
         };
         if let Err(error) = result {
             tracing::debug!(%error, "failed to write the access log");
@@ -60,22 +60,24 @@ impl Sink {
         self.lines.clear();
     }
 
-    fn is(&self, sink: &AccessLogSink) -> bool {
-        match (&self.open, sink) {
-            (Open::Stdout, AccessLogSink::Stdout) | (Open::Stderr, AccessLogSink::Stderr) => true,
-            (Open::File(name, _), AccessLogSink::File(wanted)) => name == wanted,
+    fn writes_to(&self, sink: &AccessLogSink) -> bool {
+        match (&self.output, sink) {
+            (Output::Stdout, AccessLogSink::Stdout) | (Output::Stderr, AccessLogSink::Stderr) => {
+                true
+            }
+            (Output::File(name, _), AccessLogSink::File(path)) => name == path,
             _ => false,
         }
     }
 }
 
-fn open(sink: &AccessLogSink) -> Option<Open> {
+fn open(sink: &AccessLogSink) -> Option<Output> {
     match sink {
-        AccessLogSink::Stdout => Some(Open::Stdout),
-        AccessLogSink::Stderr => Some(Open::Stderr),
+        AccessLogSink::Stdout => Some(Output::Stdout),
+        AccessLogSink::Stderr => Some(Output::Stderr),
         AccessLogSink::File(path) => {
             match OpenOptions::new().append(true).create(true).open(&**path) {
-                Ok(file) => Some(Open::File(path.clone(), file)),
+                Ok(file) => Some(Output::File(path.clone(), file)),
                 Err(error) => {
                     tracing::warn!(%error, %path, "failed to open the access log");
                     None
@@ -85,11 +87,11 @@ fn open(sink: &AccessLogSink) -> Option<Open> {
     }
 }
 
-fn json(members: &[(Arc<str>, Format)], facts: &StreamInfo<'_>, out: &mut String) {
+fn json(members: &[(Arc<str>, Format)], info: &StreamInfo<'_>, out: &mut String) {
     let mut object = serde_json::Map::with_capacity(members.len());
     for (key, format) in members {
         let mut text = String::new();
-        format.write(facts, "-", &mut text);
+        format.write(info, "-", &mut text);
         let operator = format.as_operator();
         let value = match operator {
             // For response flags, `-` is a value (no flags) rather than a missing field.
@@ -108,13 +110,13 @@ fn json(members: &[(Arc<str>, Format)], facts: &StreamInfo<'_>, out: &mut String
 
 impl Writer {
     /// Writes an entry to every log whose filter matches.
-    pub fn log(self: &Rc<Self>, logs: &[AccessLog], facts: &StreamInfo<'_>) {
+    pub fn log(self: &Rc<Self>, logs: &[AccessLog], info: &StreamInfo<'_>) {
         for log in logs
             .iter()
-            .filter(|log| log.filter.as_ref().is_none_or(|it| it.matches(facts)))
+            .filter(|log| log.filter.as_ref().is_none_or(|it| it.matches(info)))
         {
             let mut sinks = self.sinks.borrow_mut();
-            let at = match sinks.iter().position(|sink| sink.is(&log.sink)) {
+            let at = match sinks.iter().position(|sink| sink.writes_to(&log.sink)) {
                 Some(at) => at,
                 None if sinks.len() >= MAX_FILES => continue,
                 None => {
@@ -122,7 +124,7 @@ impl Writer {
                         continue;
                     };
                     sinks.push(Sink {
-                        open,
+                        output: open,
                         lines: String::new(),
                     });
                     sinks.len() - 1
@@ -132,11 +134,11 @@ impl Writer {
             match &log.format {
                 AccessLogFormat::Default => {
                     if let Some(format) = &self.default {
-                        format.write(facts, "-", &mut sink.lines);
+                        format.write(info, "-", &mut sink.lines);
                     }
                 }
-                AccessLogFormat::Text(format) => format.write(facts, "-", &mut sink.lines),
-                AccessLogFormat::Json(members) => json(members, facts, &mut sink.lines),
+                AccessLogFormat::Text(format) => format.write(info, "-", &mut sink.lines),
+                AccessLogFormat::Json(members) => json(members, info, &mut sink.lines),
             }
             if sink.lines.len() >= FLUSH_THRESHOLD_BYTES {
                 sink.write();

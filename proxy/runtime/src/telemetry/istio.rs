@@ -155,11 +155,11 @@ pub struct Labels {
 
 /// Evaluates a filter chain's metric overrides for one request or connection.
 #[must_use]
-pub fn overrides(all: &[MetricOverride], facts: &StreamInfo<'_>) -> Vec<MetricOverride<Box<str>>> {
+pub fn overrides(all: &[MetricOverride], info: &StreamInfo<'_>) -> Vec<MetricOverride<Box<str>>> {
     let clipped =
         |value: String| -> Box<str> { value[..value.floor_char_boundary(MAX_VALUE_BYTES)].into() };
     all.iter()
-        .map(|one| one.map(|format| clipped(format.render(facts))))
+        .map(|one| one.map(|format| clipped(format.render(info))))
         .collect()
 }
 
@@ -199,8 +199,8 @@ impl Histogram {
     }
 
     fn merge(&mut self, other: &Histogram) {
-        for (mine, theirs) in self.buckets.iter_mut().zip(other.buckets) {
-            *mine += theirs;
+        for (local, other_count) in self.buckets.iter_mut().zip(other.buckets) {
+            *local += other_count;
         }
         self.sum += other.sum;
     }
@@ -314,8 +314,8 @@ impl Metrics {
 
     /// Adds this worker's series to `all`.
     pub fn merge_into(&self, all: &mut BTreeMap<Labels, Series>) {
-        let mine = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        for (labels, series) in &*mine {
+        let local = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for (labels, series) in &*local {
             all.entry(labels.clone()).or_default().merge(series);
         }
     }

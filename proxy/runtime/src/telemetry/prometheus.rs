@@ -45,12 +45,12 @@ fn peer(side: &str, peer: Option<&Peer>, principal: Option<&str>, pairs: &mut Pa
     pairs.extend(all.map(|(name, value)| (format!("{side}_{name}"), value.to_owned())));
 }
 
-fn pairs(labels: &Labels, own: Option<&str>) -> Pairs {
-    let other = labels.principal.as_deref();
+fn pairs(labels: &Labels, local: Option<&str>) -> Pairs {
+    let remote = labels.principal.as_deref();
     // The client's proxy cannot know the security policy that the server's proxy sees. Istio also reports `unknown`.
     let (reporter, source, destination, policy) = match labels.reporter {
-        Reporter::Source => ("source", other.and(own), other, "unknown"),
-        Reporter::Destination if labels.mtls => ("destination", other, own, "mutual_tls"),
+        Reporter::Source => ("source", remote.and(local), remote, "unknown"),
+        Reporter::Destination if labels.mtls => ("destination", remote, local, "mutual_tls"),
         Reporter::Destination => ("destination", None, None, "none"),
     };
     let mut pairs = vec![("reporter".to_owned(), reporter.to_owned())];
@@ -87,8 +87,8 @@ fn pairs(labels: &Labels, own: Option<&str>) -> Pairs {
 }
 
 /// Formats the labels of a series for one metric. Returns `None` if an override drops the metric.
-fn format_labels(metric: &str, labels: &Labels, own: Option<&str>) -> Option<EncodedLabels> {
-    let mut pairs = pairs(labels, own);
+fn format_labels(metric: &str, labels: &Labels, local: Option<&str>) -> Option<EncodedLabels> {
+    let mut pairs = pairs(labels, local);
     for one in labels
         .overrides
         .iter()
@@ -112,8 +112,8 @@ fn format_labels(metric: &str, labels: &Labels, own: Option<&str>) -> Option<Enc
     Some(text)
 }
 
-/// Writes the Istio metrics. `own` is this proxy's identity.
-pub fn istio(all: &BTreeMap<Labels, Series>, own: Option<&str>, out: &mut String) {
+/// Writes the Istio metrics. The second argument is this proxy's SPIFFE identity.
+pub fn istio(all: &BTreeMap<Labels, Series>, local: Option<&str>, out: &mut String) {
     // Merge series that become identical after overrides remove a label.
     let series = |name: &str| {
         // Overrides refer to a metric without its prefix.
@@ -121,7 +121,7 @@ pub fn istio(all: &BTreeMap<Labels, Series>, own: Option<&str>, out: &mut String
         let mut merged = BTreeMap::<EncodedLabels, Series>::new();
         for (labels, series) in all {
             if (labels.protocol == Protocol::Tcp) == metric.starts_with("tcp_")
-                && let Some(text) = format_labels(metric, labels, own)
+                && let Some(text) = format_labels(metric, labels, local)
             {
                 merged.entry(text).or_default().merge(series);
             }
@@ -175,7 +175,7 @@ pub fn dry_runs(shared: &Shared, out: &mut String) {
         samples.push((name, labels, count));
     }
     let mut encoder = Encoder::new(out);
-    for group in samples.chunk_by(|(one, ..), (other, ..)| one == other) {
+    for group in samples.chunk_by(|(one, ..), (remote, ..)| one == remote) {
         let mut family = encoder.family(&group[0].0, MetricType::Counter, "");
         for (_, labels, count) in group {
             family.sample(labels, count);
@@ -194,17 +194,17 @@ pub fn envoy(shared: &Shared, out: &mut String) {
         let mut label = EncodedLabels::new();
         put("cluster_name", &cluster.config.name, &mut label);
         labels.push(label);
-        let own = shared.registry.cluster(&cluster.config.name);
-        let own = ClusterStat::ALL
+        let local = shared.registry.cluster(&cluster.config.name);
+        let local = ClusterStat::ALL
             .iter()
-            .map(|(which, name)| (*name, own.get(*which)));
+            .map(|(which, name)| (*name, local.get(*which)));
         let ejected = cluster.detector().map(|it| {
             (
                 "outlier_detection.ejections_active",
                 u64::from(it.ejected()),
             )
         });
-        for (name, value) in cluster.stats.iter().chain(own).chain(ejected) {
+        for (name, value) in cluster.stats.iter().chain(local).chain(ejected) {
             // Prometheus metric names cannot contain dots.
             let name = format!("envoy_cluster_{}", name.replace('.', "_"));
             by_name.entry(name).or_default().push((index, value));

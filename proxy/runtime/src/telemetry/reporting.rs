@@ -83,7 +83,7 @@ impl Reports {
         span: Option<SpanIds>,
     ) {
         let cluster = exchange.cluster().map_or("", |it| &*it.config.name);
-        let way = FlowKey {
+        let key = FlowKey {
             route: truncated(&route(exchange)).to_owned(),
             subset: subset_and_host(cluster).0.to_owned(),
             ..flow_key(labels)
@@ -95,13 +95,13 @@ impl Reports {
         let label = outcome_label(labels);
         let head = exchange.head();
         let (method, path) = (head.method.as_str(), head.path.path());
-        let address = match way.inbound {
+        let address = match key.inbound {
             true => Some(exchange.remote()),
             false => exchange.host().map(|host| host.address),
         };
         let hex = |id: Option<u64>| id.map(|id| format!("{id:016x}")).unwrap_or_default();
         let call = || Call {
-            way: way.clone(),
+            way: key.clone(),
             pod: String::new(),
             start_unix_us: exchange.stream_info(None).start_unix_nanos / 1000,
             duration_us: u64::try_from(outcome.duration.as_micros()).unwrap_or(u64::MAX),
@@ -138,8 +138,8 @@ impl Reports {
                 false => report.skipped = report.skipped.saturating_add(1),
             }
         }
-        if subscription.figures && (flows.len() < MAX_FLOWS || flows.contains_key(&way)) {
-            let counts = flows.entry(way).or_default();
+        if subscription.figures && (flows.len() < MAX_FLOWS || flows.contains_key(&key)) {
+            let counts = flows.entry(key).or_default();
             counts.request(&label, failed, outcome.duration, bytes);
         }
     }
@@ -181,7 +181,7 @@ fn outcome_label(labels: &Labels) -> String {
 
 /// Returns the route's name, or its path pattern if it has no name.
 fn route(exchange: &Exchange) -> String {
-    let Some(route) = exchange.matched_route().map(|place| place.route()) else {
+    let Some(route) = exchange.matched_route().map(|matched| matched.route()) else {
         return String::new();
     };
     match &route.matches.path {
@@ -206,7 +206,7 @@ fn ejected(shared: &Shared) -> Vec<Ejected> {
         let (subset, service) = subset_and_host(&cluster.config.name);
         for host in cluster.members.iter().filter(|host| host.is_ejected()) {
             let workload = host.labels.workload.as_deref().map(Peer::parse);
-            let way = FlowKey {
+            let key = FlowKey {
                 source: party(Some(&shared.peer)),
                 destination: party(workload.as_ref()),
                 service: service.to_owned(),
@@ -214,7 +214,7 @@ fn ejected(shared: &Shared) -> Vec<Ejected> {
                 ..FlowKey::default()
             };
             all.push(Ejected {
-                way,
+                way: key,
                 address: host.address.to_string(),
             });
         }
@@ -240,8 +240,8 @@ fn connections(shared: &Shared) -> BTreeMap<FlowKey, Counts> {
 
 fn deltas(before: &BTreeMap<FlowKey, Counts>, now: &BTreeMap<FlowKey, Counts>) -> Vec<Flow> {
     let none = Counts::default();
-    let grown = now.iter().filter_map(|(way, now)| {
-        let before = before.get(way).unwrap_or(&none);
+    let changed = now.iter().filter_map(|(key, now)| {
+        let before = before.get(key).unwrap_or(&none);
         let counts = Counts {
             total: now.total.saturating_sub(before.total),
             failed: now.failed.saturating_sub(before.failed),
@@ -249,23 +249,23 @@ fn deltas(before: &BTreeMap<FlowKey, Counts>, now: &BTreeMap<FlowKey, Counts>) -
             ..Counts::default()
         };
         (counts != none).then(|| Flow {
-            way: way.clone(),
+            way: key.clone(),
             counts,
         })
     });
-    grown.collect()
+    changed.collect()
 }
 
 async fn send_reports(shared: &Shared, requests: Requests) -> Result<Infallible, StreamError> {
     let reports = &shared.reports;
-    let mut counted = None;
+    let mut last_totals = None;
     loop {
         if !reports.watched.load(Relaxed) {
-            counted = None;
+            last_totals = None;
             reports.wakeup.notified().await;
         }
         tokio::time::sleep(REPORT_INTERVAL).await;
-        let (wants_metrics, flows, mut report) = {
+        let (metrics_requested, flows, mut report) = {
             let PendingReport {
                 subscription,
                 flows,
@@ -277,9 +277,14 @@ async fn send_reports(shared: &Shared, requests: Requests) -> Result<Infallible,
                 std::mem::take(report),
             )
         };
-        let before = std::mem::replace(&mut counted, wants_metrics.then(|| connections(shared)));
-        if let Some(now) = &counted {
-            let flows = flows.into_iter().map(|(way, counts)| Flow { way, counts });
+        let before = std::mem::replace(
+            &mut last_totals,
+            metrics_requested.then(|| connections(shared)),
+        );
+        if let Some(now) = &last_totals {
+            let flows = flows
+                .into_iter()
+                .map(|(key, counts)| Flow { way: key, counts });
             let tcp = deltas(before.as_ref().unwrap_or(now), now);
             report.flows = flows.chain(tcp).take(MAX_FLOWS).collect();
             report.ejected = ejected(shared);

@@ -50,7 +50,7 @@ impl Exporter {
         worker: &Rc<Worker>,
         tracing: &Tracing,
         exchange: &Exchange,
-        facts: &StreamInfo<'_>,
+        info: &StreamInfo<'_>,
         labels: &Labels,
     ) {
         if self.pending_bytes.get() >= MAX_PENDING_BYTES {
@@ -61,7 +61,7 @@ impl Exporter {
             }
             return;
         }
-        let span = span(&worker.shared.peer, tracing, exchange, facts, labels);
+        let span = span(&worker.shared.peer, tracing, exchange, info, labels);
         let Some((collector, span)) = tracing.collector.as_ref().zip(span) else {
             return;
         };
@@ -95,7 +95,7 @@ impl Exporter {
             if let Err(error) = export(worker, &collector, spans).await
                 && worker.may_log("collector")
             {
-                tracing::warn!(cluster = %collector.callee.cluster, %error, "failed to export spans to the collector");
+                tracing::warn!(cluster = %collector.service.cluster, %error, "failed to export spans to the collector");
             }
         }
     }
@@ -121,7 +121,7 @@ async fn export(worker: &Worker, collector: &Collector, spans: Vec<Span>) -> Res
             }],
         }],
     };
-    let (callee, path) = (&collector.callee, collector.http_path.as_deref());
+    let (callee, path) = (&collector.service, collector.http_path.as_deref());
     let mut head = callout::head(callee, path.unwrap_or(PATH), &StreamInfo::default())?;
     if path.is_none() {
         return callout::grpc(worker, callee, head, &message).await;
@@ -149,23 +149,23 @@ fn attribute(key: &str, value: &str) -> KeyValue {
 }
 
 fn span(
-    own: &Peer,
+    local_peer: &Peer,
     tracing: &Tracing,
     exchange: &Exchange,
-    facts: &StreamInfo<'_>,
+    info: &StreamInfo<'_>,
     labels: &Labels,
 ) -> Option<Span> {
     let (ids, head) = (exchange.span()?, exchange.head());
-    let (kind, unnamed) = match labels.reporter {
+    let (kind, default_name) = match labels.reporter {
         Reporter::Source => (SpanKind::Client, format!("egress {}", head.authority())),
         Reporter::Destination => (SpanKind::Server, "ingress".to_owned()),
     };
     let operation = exchange
         .matched_route()
         .and_then(|it| it.route().operation.as_deref());
-    let duration_nanos = u64::try_from(facts.duration.unwrap_or_default().as_nanos()).ok()?;
+    let duration_nanos = u64::try_from(info.duration.unwrap_or_default().as_nanos()).ok()?;
     let failed = !(100..500).contains(&labels.code);
-    let mut attributes = attributes(own, tracing, exchange, facts);
+    let mut attributes = attributes(local_peer, tracing, exchange, info);
     attributes.extend(
         labels
             .grpc_status
@@ -180,10 +180,10 @@ fn span(
             .map(|it| it.to_be_bytes().to_vec())
             .unwrap_or_default(),
         trace_state: head.first("tracestate").unwrap_or_default().to_owned(),
-        name: operation.map_or(unnamed, str::to_owned),
+        name: operation.map_or(default_name, str::to_owned),
         kind: kind.into(),
-        start_time_unix_nano: facts.start_unix_nanos,
-        end_time_unix_nano: facts.start_unix_nanos.saturating_add(duration_nanos),
+        start_time_unix_nano: info.start_unix_nanos,
+        end_time_unix_nano: info.start_unix_nanos.saturating_add(duration_nanos),
         attributes,
         status: failed.then(|| Status {
             message: exchange.details().to_owned(),
@@ -193,10 +193,10 @@ fn span(
 }
 
 fn attributes(
-    own: &Peer,
+    local_peer: &Peer,
     tracing: &Tracing,
     exchange: &Exchange,
-    facts: &StreamInfo<'_>,
+    info: &StreamInfo<'_>,
 ) -> Vec<KeyValue> {
     let mut all: Vec<KeyValue> = Vec::new();
     let mut set = |key: &str, value: &str| {
@@ -221,9 +221,9 @@ fn attributes(
         "guid:x-request-id",
         head.first("x-request-id").unwrap_or_default(),
     );
-    set("istio.namespace", &own.namespace);
-    set("istio.canonical_service", &own.canonical_service);
-    set("istio.canonical_revision", &own.canonical_revision);
+    set("istio.namespace", &local_peer.namespace);
+    set("istio.canonical_service", &local_peer.canonical_service);
+    set("istio.canonical_revision", &local_peer.canonical_revision);
     for (key, operator) in [
         ("http.protocol", Operator::Protocol),
         ("http.status_code", Operator::ResponseCode),
@@ -234,12 +234,12 @@ fn attributes(
         ("upstream_cluster", Operator::UpstreamCluster),
     ] {
         let mut value = String::new();
-        operator.write(facts, &mut value);
+        operator.write(info, &mut value);
         set(key, &value);
     }
     for tag in &tracing.tags {
         let value = match &tag.source {
-            TagSource::Format(format) => format.render(facts),
+            TagSource::Format(format) => format.render(info),
             TagSource::Environment(name) => std::env::var(&**name).unwrap_or_default(),
         };
         set(

@@ -212,7 +212,7 @@ fn get_or_create<T: Default>(map: &Mutex<BTreeMap<Arc<str>, Arc<T>>>, name: &str
     created
 }
 
-fn listed<T>(map: &Mutex<BTreeMap<Arc<str>, Arc<T>>>) -> Vec<(Arc<str>, Arc<T>)> {
+fn sorted_entries<T>(map: &Mutex<BTreeMap<Arc<str>, Arc<T>>>) -> Vec<(Arc<str>, Arc<T>)> {
     let map = map.lock().unwrap_or_else(PoisonError::into_inner);
     map.iter()
         .map(|(name, value)| (name.clone(), value.clone()))
@@ -271,7 +271,7 @@ impl Registry {
     /// Returns the statistics of all clusters.
     #[must_use]
     pub fn clusters(&self) -> Vec<(Arc<str>, Arc<ClusterStats>)> {
-        listed(&self.clusters)
+        sorted_entries(&self.clusters)
     }
 
     /// Removes the statistics of deleted clusters.
@@ -301,9 +301,11 @@ pub fn write(shared: &Shared, out: &mut String) {
         {
             let _ = writeln!(out, "{prefix}.{counter}: {value}");
         }
-        let own = shared.registry.cluster(&cluster.config.name);
-        own.write(&prefix, out);
-        own.codes().write(&format!("{prefix}.upstream_rq"), out);
+        let runtime_stats = shared.registry.cluster(&cluster.config.name);
+        runtime_stats.write(&prefix, out);
+        runtime_stats
+            .codes()
+            .write(&format!("{prefix}.upstream_rq"), out);
         let healthy = cluster
             .members
             .iter()
@@ -352,7 +354,7 @@ pub fn write(shared: &Shared, out: &mut String) {
             outlier(&prefix, detector, out);
         }
     }
-    for (name, stats) in listed(&shared.registry.http) {
+    for (name, stats) in sorted_entries(&shared.registry.http) {
         let prefix = format!("http.{name}");
         stats.write(&prefix, out);
         stats.codes().write(&format!("{prefix}.downstream_rq"), out);
@@ -373,7 +375,7 @@ pub fn write(shared: &Shared, out: &mut String) {
             "{kind}.{stat_prefix}.rbac.{prefix}{dot}shadow_{result}: {count}"
         );
     }
-    for (name, stats) in listed(&shared.registry.tcp) {
+    for (name, stats) in sorted_entries(&shared.registry.tcp) {
         stats.write(&format!("tcp.{name}"), out);
     }
 }

@@ -1,8 +1,9 @@
 //! Fast path in which one task forwards the small messages of all busy tunnels on a loaded worker.
 //!
-//! Waking a tunnel's own task for each message adds a tenth to the kernel's cost of moving it. A busy tunnel between
-//! two plain TCP sockets therefore lends them to the relay, which first reads from all ready sockets and then writes.
-//! On EOF, a full socket or a large message, the relay stops and the tunnel's own task takes over.
+//! Waking a tunnel's own task for each message adds about 10% to the CPU time that the kernel needs to move the
+//! message. A busy tunnel between two plain TCP sockets therefore lends its sockets to the relay, which first reads
+//! from all ready sockets and then writes. On EOF, a full socket buffer or a large message, the relay stops and the
+//! tunnel's own task takes over.
 
 use std::any::Any;
 use std::cell::RefCell;

@@ -314,12 +314,13 @@ impl Client {
             None => dial(&self.net, &self.options, server).await?,
         };
         let (servers, usable) = (self.servers.clone(), CancellationToken::new());
-        let mut better = Box::pin(servers.wait_for_failover(server, &sender, &usable));
+        let mut failover = Box::pin(servers.wait_for_failover(server, &sender, &usable));
         if self.listeners_received {
-            // An isolated server would replace the current configuration with an older one.
+            // Before resubscribing, wait for the server to report quorum. A server that is isolated from the cluster
+            // could replace the current configuration with an older one.
             tokio::select! {
                 biased;
-                target = &mut better => return Ok(Some(target)),
+                target = &mut failover => return Ok(Some(target)),
                 _ = tokio::time::timeout(PROBE_TIMEOUT, usable.cancelled()) => {}
             }
         }
@@ -344,7 +345,7 @@ impl Client {
         tokio::select! {
             biased;
             ended = self.receive_responses(&requests, responses, key) => ended.map(|()| None),
-            target = better => Ok(Some(target)),
+            target = failover => Ok(Some(target)),
             never = reporting::serve(&shared, &sender, https, server, token, node) => match never {},
         }
     }
@@ -438,18 +439,18 @@ impl Client {
     /// Updates the subscriptions to exactly the resources that clusters and listeners refer to.
     async fn subscribe(&mut self, requests: &Requests) -> Result<(), StreamError> {
         for kind in [Kind::Endpoint, Kind::Route, Kind::Secret] {
-            let wanted = self.resources.subscriptions(kind);
+            let desired = self.resources.subscriptions(kind);
             let first = !self.subscribed.contains_key(&kind);
             let now = self.subscribed.entry(kind).or_default();
-            let add: BTreeSet<Arc<str>> = wanted.difference(now).cloned().collect();
-            let remove: Vec<Arc<str>> = now.difference(&wanted).cloned().collect();
+            let add: BTreeSet<Arc<str>> = desired.difference(now).cloned().collect();
+            let remove: Vec<Arc<str>> = now.difference(&desired).cloned().collect();
             if add.is_empty() && remove.is_empty() {
                 if first {
                     self.subscribed.remove(&kind);
                 }
                 continue;
             }
-            *now = wanted;
+            *now = desired;
             let mut request = self.subscription(kind, &add);
             if !first {
                 request.initial_resource_versions.clear();
@@ -531,7 +532,10 @@ impl Client {
         // Subscribe to dependencies before ACKing clusters and listeners, so that the server sends them before the
         // routes that need them.
         self.subscribe(requests).await?;
-        tracing::trace!(bytes = request.encoded_len(), "acknowledged");
+        tracing::trace!(
+            bytes = request.encoded_len(),
+            "acknowledging an xDS response"
+        );
         requests.send(&request).await
     }
 

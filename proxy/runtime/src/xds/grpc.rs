@@ -198,10 +198,10 @@ pub async fn open(
     Ok((requests, responses))
 }
 
-/// Opens an anonymous server-streaming call: one request, then any number of responses.
+/// Opens an unauthenticated server-streaming call: one request, then any number of responses.
 ///
 /// # Errors
-/// If the server does not accept the call.
+/// Fails if the server does not accept the call.
 pub async fn subscribe(
     sender: &h2::Sender,
     https: bool,

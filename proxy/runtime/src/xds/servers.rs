@@ -53,8 +53,9 @@ impl Rotation {
         self.known.candidates(&self.configured)
     }
 
-    /// Returns the address to try after `failed`. A load balancer or Service spreads proxies over the servers and may be the
-    /// only reachable address, so it follows every stream that was `healthy` and every attempt at a member.
+    /// Returns the address to try after `failed`. A load balancer or Service spreads proxies over the servers and may
+    /// be the only reachable address. It is therefore tried next after every stream that was `healthy`, and after every
+    /// failed attempt to connect to a member directly.
     fn next(&mut self, failed: &str, healthy: bool) -> String {
         let all = self.candidates();
         let (others, rest): (Vec<_>, Vec<_>) =
@@ -131,8 +132,9 @@ impl Servers {
         grpc::subscribe(sender, https, server, MEMBERS_PATH, &()).await
     }
 
-    /// Tracks the members through `server`, and completes when it lacks quorum and another server has it. `usable` is
-    /// cancelled once the server reports quorum or turns out to send no reports, as servers before version 0.2.0 do.
+    /// Tracks the cluster's members through `server`. Completes when `server` has lost quorum and another server has
+    /// quorum. `usable` is cancelled once `server` reports quorum, or turns out not to send reports at all, which is
+    /// the case before version 0.2.0.
     pub async fn wait_for_failover(
         &self,
         server: &str,

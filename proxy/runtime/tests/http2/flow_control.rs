@@ -40,10 +40,10 @@ async fn upstream() -> (
     Sender,
     tokio::sync::mpsc::UnboundedReceiver<h2::SendStream<Bytes>>,
 ) {
-    let (ours, theirs) = tokio::io::duplex(1 << 20);
-    let (sender, driver) = trireme_proxy::h2::connect(Box::new(ours), &Http2Options::default());
+    let (proxy_io, peer_io) = tokio::io::duplex(1 << 20);
+    let (sender, driver) = trireme_proxy::h2::connect(Box::new(proxy_io), &Http2Options::default());
     tokio::task::spawn_local(driver);
-    let mut peer = h2::server::handshake(theirs).await.expect("handshake");
+    let mut peer = h2::server::handshake(peer_io).await.expect("handshake");
     let (accepted, responses) = tokio::sync::mpsc::unbounded_channel();
     tokio::task::spawn_local(async move {
         while let Some(Ok((_, mut respond))) = peer.accept().await {
@@ -140,8 +140,8 @@ fn every_data_byte_returns_to_the_connection_window_once() {
     .concat();
     let mut options = options();
     options.connection_window = 65_535;
-    let seen = test_decoder::by_server([&bytes[..]], options);
-    assert_eq!(seen.broken, None);
+    let seen = test_decoder::decode_as_server([&bytes[..]], options);
+    assert_eq!(seen.error, None);
     let (mut rest, mut returned) = (&seen.output[..], 0);
     while let Some((head, after)) = rest.split_first_chunk::<9>() {
         let (payload, after) = after.split_at(usize::from(head[2]));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use trireme_proxy::h2::hpack::Decoder;
 use trireme_proxy::h2::server::Ended;
-use trireme_proxy::h2::{Broken, Reason};
+use trireme_proxy::h2::{ConnectionError, Reason};
 
 use super::*;
 
@@ -181,7 +181,7 @@ fn connection_errors_send_goaway_with_code() {
             drop(client.stream);
             let ended = client.task.await.expect("task");
             assert!(
-                matches!(ended, Err(Broken::Protocol(with, _)) if with == reason),
+                matches!(ended, Err(ConnectionError::Protocol(with, _)) if with == reason),
                 "{name}: {ended:?}"
             );
         }
@@ -435,7 +435,7 @@ fn joins_cookies_and_handles_oversized_headers() {
             .expect("request");
         let (response, _) = sender.send_request(request, true).expect("sent");
         assert_eq!(
-            response.await.expect("answer").headers()["cookie"],
+            response.await.expect("response").headers()["cookie"],
             "a=1; b=2"
         );
         let large = http::Request::get("http://shop/")
@@ -443,7 +443,7 @@ fn joins_cookies_and_handles_oversized_headers() {
             .body(())
             .expect("request");
         let (response, _) = sender.send_request(large, true).expect("sent");
-        assert_eq!(response.await.expect("answer").status(), 431);
+        assert_eq!(response.await.expect("response").status(), 431);
         let mut many = http::Request::get("http://shop/")
             .body(())
             .expect("request");
@@ -453,12 +453,12 @@ fn joins_cookies_and_handles_oversized_headers() {
                 .insert(name, HeaderValue::from_static("y"));
         }
         let (response, _) = sender.send_request(many, true).expect("sent");
-        assert_eq!(response.await.expect("answer").status(), 431);
+        assert_eq!(response.await.expect("response").status(), 431);
         let request = http::Request::get("http://shop/")
             .body(())
             .expect("request");
         let (response, _) = sender.send_request(request, true).expect("sent");
-        assert_eq!(response.await.expect("answer").status(), 200);
+        assert_eq!(response.await.expect("response").status(), 200);
     });
 }
 
@@ -669,6 +669,9 @@ fn idle_and_keepalive_timeouts_close_connection() {
             let ping = client.wait_for(PING).await;
             client.send(&[frame(PING, 1, 0, &ping.payload)]).await;
         }
-        assert_eq!(client.task.await.expect("task"), Err(Broken::Silent));
+        assert_eq!(
+            client.task.await.expect("task"),
+            Err(ConnectionError::PingTimeout)
+        );
     });
 }

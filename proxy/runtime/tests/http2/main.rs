@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, LocalOptions};
 use trireme_proxy::h1::Transport;
 use trireme_proxy::h2::hpack::{Decoder, Encoder, Field};
 use trireme_proxy::h2::server::{self, Ended, ServerConfig};
-use trireme_proxy::h2::{Broken, Limits, Options, Reason, Request, test_decoder};
+use trireme_proxy::h2::{ConnectionError, Limits, Options, Reason, Request, test_decoder};
 use trireme_proxy::{Body, Drain, Response};
 use trireme_proxy_core::config::Http2Options;
 use trireme_proxy_core::head::RequestHead;
@@ -111,7 +111,10 @@ async fn handle(request: Request, body: Body) -> Response {
 /// Serves one in-memory connection. Returns the client's end and the server task.
 fn spawn_server(
     config: ServerConfig,
-) -> (DuplexStream, tokio::task::JoinHandle<Result<Ended, Broken>>) {
+) -> (
+    DuplexStream,
+    tokio::task::JoinHandle<Result<Ended, ConnectionError>>,
+) {
     let (client, stream) = tokio::io::duplex(1 << 20);
     let transport = Transport::new(Box::new(stream), BytesMut::new());
     let task = tokio::task::spawn_local(server::serve(transport, config, handle));
@@ -119,7 +122,9 @@ fn spawn_server(
 }
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
+    let length = u32::try_from(payload.len())
+        .expect("the length should fit in its field")
+        .to_be_bytes();
     let mut bytes = vec![length[1], length[2], length[3], kind, flags];
     bytes.extend_from_slice(&stream.to_be_bytes());
     bytes.extend_from_slice(payload);
@@ -138,8 +143,11 @@ fn fields(list: &[(&str, &str)]) -> Vec<u8> {
     for (name, value) in list {
         bytes.push(0);
         for text in [name, value] {
-            assert!(text.len() < 127, "short");
-            bytes.push(u8::try_from(text.len()).expect("short"));
+            assert!(
+                text.len() < 127,
+                "the string is too long for a one-byte length"
+            );
+            bytes.push(u8::try_from(text.len()).expect("the length should fit in its field"));
             bytes.extend_from_slice(text.as_bytes());
         }
     }
@@ -183,13 +191,17 @@ struct Frame {
 
 impl Frame {
     fn u32_at(&self, at: usize) -> u32 {
-        u32::from_be_bytes(self.payload[at..at + 4].try_into().expect("four"))
+        u32::from_be_bytes(
+            self.payload[at..at + 4]
+                .try_into()
+                .expect("the slice should have four bytes"),
+        )
     }
 }
 
 struct Client {
     stream: DuplexStream,
-    task: tokio::task::JoinHandle<Result<Ended, Broken>>,
+    task: tokio::task::JoinHandle<Result<Ended, ConnectionError>>,
     decoder: Decoder,
 }
 
@@ -222,7 +234,11 @@ impl Client {
         Some(Frame {
             kind: head[3],
             flags: head[4],
-            stream: u32::from_be_bytes(head[5..9].try_into().expect("four")),
+            stream: u32::from_be_bytes(
+                head[5..9]
+                    .try_into()
+                    .expect("the slice should have four bytes"),
+            ),
             payload,
         })
     }

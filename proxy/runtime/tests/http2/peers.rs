@@ -19,7 +19,7 @@ fn large_bodies_pass_both_ways() {
                 let (response, mut sending) = sender.send_request(request, false).expect("sent");
                 let body = Bytes::from(vec![number; 1 << 20]);
                 sending.send_data(body, true).expect("body");
-                let mut body = response.await.expect("answer").into_body();
+                let mut body = response.await.expect("response").into_body();
                 let mut received = 0;
                 while let Some(data) = body.data().await {
                     let data = data.expect("data");
@@ -27,7 +27,7 @@ fn large_bodies_pass_both_ways() {
                     received += data.len();
                     body.flow_control()
                         .release_capacity(data.len())
-                        .expect("room");
+                        .expect("release capacity");
                 }
                 assert_eq!(received, 1 << 20);
             }));
@@ -42,12 +42,12 @@ type Peer = h2::server::Connection<DuplexStream, Bytes>;
 
 /// Connects the proxy's client to an `h2` server.
 async fn upstream() -> (trireme_proxy::h2::Sender, Peer) {
-    let (ours, theirs) = tokio::io::duplex(1 << 20);
+    let (ours, peer_io) = tokio::io::duplex(1 << 20);
     let (sender, driver) = trireme_proxy::h2::connect(Box::new(ours), &Http2Options::default());
     tokio::task::spawn_local(driver);
     (
         sender,
-        h2::server::handshake(theirs).await.expect("handshake"),
+        h2::server::handshake(peer_io).await.expect("handshake"),
     )
 }
 
@@ -79,7 +79,7 @@ fn client_sends_requests_and_reports_errors() {
                                 let data = data.expect("data");
                                 body.flow_control()
                                     .release_capacity(data.len())
-                                    .expect("room");
+                                    .expect("release capacity");
                                 sending.send_data(data, false).expect("data");
                             }
                             let mut trailers = HeaderMap::new();
@@ -105,7 +105,7 @@ fn client_sends_requests_and_reports_errors() {
         for _ in 0..3 {
             let received = send("/echo", Body::text(vec![5; 3 << 20]))
                 .await
-                .expect("answer");
+                .expect("response");
             assert_eq!(received.headers["x-name"], "value");
             let body = received.body.collect().await.expect("body");
             assert_eq!(body.trailers().expect("trailers")["grpc-status"], "0");
@@ -208,13 +208,13 @@ proptest! {
                 let mut request = http::Request::get("http://shop/headers").body(()).expect("request");
                 *request.headers_mut() = headers.clone();
                 let (answer, _) = sender.send_request(request, true).expect("sent");
-                let mut answer = answer.await.expect("answer");
+                let mut answer = answer.await.expect("response");
                 answer.headers_mut().remove("content-length");
                 assert_eq!(answer.headers(), &headers);
                 let mut head = get_request("/");
                 head.headers = (&headers).into();
                 let sending = ours.send(&head, false, None, Body::Empty).map_err(drop).expect("open");
-                let answer = sending.await.expect("answer");
+                let answer = sending.await.expect("response");
                 assert_eq!(HeaderMap::from(answer.headers), headers);
             }
         });
@@ -269,10 +269,10 @@ proptest! {
             let at = at.index(bytes.len());
             bytes[at] = *octet;
         }
-        let seen = test_decoder::by_server(bytes.chunks(cut), options());
+        let seen = test_decoder::decode_as_server(bytes.chunks(cut), options());
         if changes.is_empty() {
-            prop_assert_eq!((seen.requests.len(), seen.broken), (4, None));
+            prop_assert_eq!((seen.requests.len(), seen.error), (4, None));
         }
-        prop_assert_eq!(seen, test_decoder::by_server([&bytes[..]], options()));
+        prop_assert_eq!(seen, test_decoder::decode_as_server([&bytes[..]], options()));
     }
 }

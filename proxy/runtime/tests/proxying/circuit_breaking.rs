@@ -15,7 +15,7 @@ fn requests_beyond_connection_and_pending_limits_overflow() {
     run(async {
         let gate = Rc::new(Notify::new());
         let opened = gate.clone();
-        let back = upstream(move |mut stream, seen| {
+        let backend = upstream(move |mut stream, seen| {
             let gate = opened.clone();
             async move {
                 let mut rest = Vec::new();
@@ -30,7 +30,7 @@ fn requests_beyond_connection_and_pending_limits_overflow() {
             }
         })
         .await;
-        let mut limited = cluster("back", &[back.address]);
+        let mut limited = cluster("back", &[backend.address]);
         limited.thresholds.default.max_connections = 1;
         limited.thresholds.default.max_pending_requests = 1;
         let proxy = http(
@@ -44,7 +44,7 @@ fn requests_beyond_connection_and_pending_limits_overflow() {
             Client::connect(proxy.address).await,
         );
         first.send(request).await;
-        while back.requests.borrow().is_empty() {
+        while backend.requests.borrow().is_empty() {
             tokio::task::yield_now().await;
         }
         second.send(request).await;
@@ -63,7 +63,7 @@ fn requests_beyond_connection_and_pending_limits_overflow() {
         assert_eq!(first.receive().await.expect("answer").status, 200);
         gate.notify_one();
         assert_eq!(second.receive().await.expect("answer").status, 200);
-        assert_eq!(back.connections.get(), 1);
+        assert_eq!(backend.connections.get(), 1);
         assert_eq!(stat(&proxy, "cluster.back.upstream_cx_overflow"), 1);
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_pending_active"), 0);
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_active"), 0);
@@ -73,7 +73,7 @@ fn requests_beyond_connection_and_pending_limits_overflow() {
 #[test]
 fn cancelled_pending_request_releases_its_permit() {
     run(async {
-        let back = upstream(|mut stream, seen| async move {
+        let backend = upstream(|mut stream, seen| async move {
             let request = read_request(&mut stream, &mut Vec::new())
                 .await
                 .unwrap_or_default();
@@ -81,7 +81,7 @@ fn cancelled_pending_request_releases_its_permit() {
             std::future::pending::<()>().await;
         })
         .await;
-        let mut limited = cluster("back", &[back.address]);
+        let mut limited = cluster("back", &[backend.address]);
         limited.thresholds.default.max_connections = 1;
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
@@ -94,7 +94,7 @@ fn cancelled_pending_request_releases_its_permit() {
             Client::connect(proxy.address).await,
         );
         first.send(request).await;
-        while back.requests.borrow().is_empty() {
+        while backend.requests.borrow().is_empty() {
             tokio::task::yield_now().await;
         }
         second.send(request).await;

@@ -131,8 +131,10 @@ impl ControlPlane {
         };
         let mut bytes = BytesMut::new();
         bytes.put_u8(0);
-        bytes.put_u32(u32::try_from(response.encoded_len()).expect("short"));
-        response.encode(&mut bytes).expect("room");
+        bytes.put_u32(
+            u32::try_from(response.encoded_len()).expect("the message length should fit in a u32"),
+        );
+        response.encode(&mut bytes).expect("encode the response");
         let responses = self.responses.borrow();
         responses
             .as_ref()
@@ -303,22 +305,22 @@ pub fn start_proxy(
 #[test]
 fn applies_configuration_in_order_and_nacks_invalid_resources() {
     run(async {
-        let back = responding(|_| ok("well")).await;
-        let plane = ControlPlane::default();
-        let (server, task) = plane.listen().await;
+        let backend = responding(|_| ok("well")).await;
+        let control_plane = ControlPlane::default();
+        let (server, task) = control_plane.listen().await;
         let token = tempfile::NamedTempFile::new().expect("file");
         std::fs::write(token.path(), "secret\n").expect("token");
-        let dead = reserve_address().to_string();
+        let unreachable = reserve_address().to_string();
         let shared = start_proxy(
-            vec![dead, server.to_string()],
+            vec![unreachable, server.to_string()],
             Some(token.path().to_path_buf()),
         );
         let at = reserve_address();
 
-        let first = plane.request(Kind::Cluster).await;
+        let first = control_plane.request(Kind::Cluster).await;
         assert!(first.node.is_some() && first.resource_names_subscribe.is_empty());
-        assert_eq!(plane.tokens.borrow()[0], "Bearer secret");
-        plane.send(
+        assert_eq!(control_plane.tokens.borrow()[0], "Bearer secret");
+        control_plane.send(
             Kind::Cluster,
             "c1",
             vec![("back", eds_cluster("back"))],
@@ -327,51 +329,57 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
         // The proxy subscribes to endpoints before it ACKs the clusters, so that a server can send them before the
         // routes.
         assert_eq!(
-            plane.request(Kind::Endpoint).await.resource_names_subscribe,
+            control_plane
+                .request(Kind::Endpoint)
+                .await
+                .resource_names_subscribe,
             ["back"]
         );
-        assert_eq!(plane.acknowledged(Kind::Cluster, "c1").await, None);
+        assert_eq!(control_plane.acknowledged(Kind::Cluster, "c1").await, None);
         // The cluster is still warming, because its endpoints have not arrived.
         assert!(shared.live().snapshot().clusters.is_empty());
-        plane.send(
+        control_plane.send(
             Kind::Endpoint,
             "e1",
-            vec![("back", assignment("back", back.address))],
+            vec![("back", assignment("back", backend.address))],
             &[],
         );
-        assert_eq!(plane.acknowledged(Kind::Endpoint, "e1").await, None);
-        plane.send(
+        assert_eq!(control_plane.acknowledged(Kind::Endpoint, "e1").await, None);
+        control_plane.send(
             Kind::Listener,
             "l1",
             vec![("web", rds_listener("web", at))],
             &[],
         );
         assert_eq!(
-            plane.request(Kind::Route).await.resource_names_subscribe,
+            control_plane
+                .request(Kind::Route)
+                .await
+                .resource_names_subscribe,
             ["routes"]
         );
-        assert_eq!(plane.acknowledged(Kind::Listener, "l1").await, None);
+        assert_eq!(control_plane.acknowledged(Kind::Listener, "l1").await, None);
         assert!(!shared.is_ready());
-        plane.send(
+        control_plane.send(
             Kind::Route,
             "r1",
             vec![("routes", routes(&["*"], "back"))],
             &[],
         );
-        assert_eq!(plane.acknowledged(Kind::Route, "r1").await, None);
+        assert_eq!(control_plane.acknowledged(Kind::Route, "r1").await, None);
         while !shared.is_ready() {
             tokio::task::yield_now().await;
         }
         assert_eq!(get(at, "/").await.body, "well");
 
         // An invalid resource is NACKed by name, and the last valid version stays active.
-        plane.send(
+        control_plane.send(
             Kind::Route,
             "r2",
             vec![("routes", routes(&["a", "a"], "back"))],
             &[],
         );
-        let nack = plane
+        let nack = control_plane
             .acknowledged(Kind::Route, "r2")
             .await
             .expect("expected a NACK");
@@ -381,7 +389,7 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
 
         // The configuration stays active after the control plane goes down.
         task.abort();
-        *plane.responses.borrow_mut() = None;
+        *control_plane.responses.borrow_mut() = None;
         while shared.control_plane().server.is_some() {
             tokio::task::yield_now().await;
         }
@@ -392,29 +400,29 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
 #[test]
 fn reconnect_receives_only_changed_resources() {
     run(async {
-        let back = responding(|_| ok("well")).await;
-        let plane = ControlPlane::default();
-        let (one, task) = plane.listen().await;
+        let backend = responding(|_| ok("well")).await;
+        let control_plane = ControlPlane::default();
+        let (one, task) = control_plane.listen().await;
         let other = ControlPlane::default();
         let (two, _other_task) = other.listen().await;
         let shared = start_proxy(vec![one.to_string(), two.to_string()], None);
-        plane.request(Kind::Cluster).await;
-        plane.send(
+        control_plane.request(Kind::Cluster).await;
+        control_plane.send(
             Kind::Cluster,
             "c1",
             vec![("back", eds_cluster("back"))],
             &[],
         );
-        plane.acknowledged(Kind::Cluster, "c1").await;
-        plane.send(
+        control_plane.acknowledged(Kind::Cluster, "c1").await;
+        control_plane.send(
             Kind::Endpoint,
             "e1",
-            vec![("back", assignment("back", back.address))],
+            vec![("back", assignment("back", backend.address))],
             &[],
         );
-        plane.acknowledged(Kind::Endpoint, "e1").await;
+        control_plane.acknowledged(Kind::Endpoint, "e1").await;
         task.abort();
-        *plane.responses.borrow_mut() = None;
+        *control_plane.responses.borrow_mut() = None;
         let again = other.request(Kind::Cluster).await;
         assert_eq!(
             again

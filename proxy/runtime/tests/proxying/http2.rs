@@ -93,7 +93,7 @@ fn streams_share_connections_on_both_sides_and_trailers_pass() {
             }));
         }
         for reply in tasks {
-            let reply = reply.await.expect("task").expect("answer");
+            let reply = reply.await.expect("task").expect("response");
             assert_eq!(reply.status(), 200);
             assert_eq!(
                 reply.headers().get("server").expect("server"),
@@ -129,7 +129,7 @@ fn connection_at_max_requests_is_replaced() {
         let mut sender = connect(&proxy).await;
         for _ in 0..6 {
             let reply = sender.send_request(request("/x", "body")).await;
-            let reply = reply.expect("answer");
+            let reply = reply.expect("response");
             assert_eq!(reply.status(), 200);
             reply.into_body().collect().await.expect("body");
         }
@@ -154,7 +154,7 @@ fn translates_http2_to_http1() {
         let reply = sender
             .send_request(request("/x?y", "body"))
             .await
-            .expect("answer");
+            .expect("response");
         let body = reply.into_body().collect().await.expect("body").to_bytes();
         let text = String::from_utf8_lossy(&body);
         assert!(
@@ -167,9 +167,9 @@ fn translates_http2_to_http1() {
 #[test]
 fn gateway_uses_upstream_http2_only_for_grpc() {
     run(async {
-        let old = responding(|_| ok("by HTTP/1.1")).await.address;
+        let http1_backend = responding(|_| ok("by HTTP/1.1")).await.address;
         for (back, content, expected) in [
-            (old, "text/plain", "by HTTP/1.1"),
+            (http1_backend, "text/plain", "by HTTP/1.1"),
             (upstream().await, "application/grpc", "bodyshop"),
         ] {
             let mut back = cluster("back", &[back]);
@@ -180,7 +180,7 @@ fn gateway_uses_upstream_http2_only_for_grpc() {
             let content = content.parse().expect("value");
             request.headers_mut().insert("content-type", content);
             let reply = connect(&proxy).await.send_request(request).await;
-            let body = reply.expect("answer").into_body().collect().await;
+            let body = reply.expect("response").into_body().collect().await;
             assert_eq!(body.expect("body").to_bytes(), expected);
         }
     });
@@ -202,7 +202,7 @@ fn drain_sends_goaway_and_finishes_streams() {
                 stream
                     .write_all(ok("late").as_bytes())
                     .await
-                    .expect("answer");
+                    .expect("response");
             }
         })
         .await;
@@ -221,7 +221,7 @@ fn drain_sends_goaway_and_finishes_streams() {
         }
         proxy.drain.start();
         gate.notify_one();
-        let reply = tasks.await.expect("task").expect("answer");
+        let reply = tasks.await.expect("task").expect("response");
         assert_eq!(
             reply.into_body().collect().await.expect("body").to_bytes(),
             "late"
@@ -234,7 +234,9 @@ fn drain_sends_goaway_and_finishes_streams() {
 
 /// Encodes a frame.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
+    let length = u32::try_from(payload.len())
+        .expect("the length should fit in its field")
+        .to_be_bytes();
     let mut bytes = vec![length[1], length[2], length[3], kind, flags];
     bytes.extend_from_slice(&stream.to_be_bytes());
     bytes.extend_from_slice(payload);
@@ -278,7 +280,7 @@ fn fields(list: &[(&str, &str)]) -> Vec<u8> {
     for (name, value) in list {
         bytes.push(0);
         for text in [name, value] {
-            bytes.push(u8::try_from(text.len()).expect("short"));
+            bytes.push(u8::try_from(text.len()).expect("the length should fit in its field"));
             bytes.extend_from_slice(text.as_bytes());
         }
     }
@@ -298,17 +300,17 @@ fn malformed_requests_do_not_reach_upstream() {
             vec![cluster("back", &[back.address])],
         )
         .await;
-        let good = [
+        let valid = [
             (":method", "GET"),
             (":scheme", "http"),
             (":path", "/"),
             (":authority", "a"),
         ];
         let cases: Vec<(&str, Vec<(&str, &str)>)> = vec![
-            ("two methods", [&good[..], &[(":method", "POST")]].concat()),
+            ("two methods", [&valid[..], &[(":method", "POST")]].concat()),
             (
                 "unknown pseudo-header",
-                [&good[..], &[(":smuggled", "x")]].concat(),
+                [&valid[..], &[(":smuggled", "x")]].concat(),
             ),
             (
                 "pseudo-header after a regular header",
@@ -319,14 +321,14 @@ fn malformed_requests_do_not_reach_upstream() {
                     (":path", "/"),
                 ],
             ),
-            ("an upper-case name", [&good[..], &[("X", "y")]].concat()),
+            ("an upper-case name", [&valid[..], &[("X", "y")]].concat()),
             (
                 "a connection header",
-                [&good[..], &[("connection", "close")]].concat(),
+                [&valid[..], &[("connection", "close")]].concat(),
             ),
             (
                 "Transfer-Encoding",
-                [&good[..], &[("transfer-encoding", "chunked")]].concat(),
+                [&valid[..], &[("transfer-encoding", "chunked")]].concat(),
             ),
             (
                 "no path",
@@ -334,7 +336,7 @@ fn malformed_requests_do_not_reach_upstream() {
             ),
             (
                 ":status in a request",
-                [&good[..], &[(":status", "200")]].concat(),
+                [&valid[..], &[(":status", "200")]].concat(),
             ),
         ];
         for (name, list) in cases {
@@ -357,7 +359,7 @@ fn malformed_requests_do_not_reach_upstream() {
 fn rapid_resets_close_the_connection() {
     run(async {
         let back = super::support::upstream(|stream, _| async move {
-            let _held = stream;
+            let _open_stream = stream;
             std::future::pending::<()>().await;
         })
         .await;
@@ -408,7 +410,7 @@ fn cancelling_many_old_streams_is_not_a_rapid_reset() {
             .expect("connect");
         let (client, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
         tokio::task::spawn_local(connection);
-        let ask = async |uri: &str| {
+        let send_request = async |uri: &str| {
             let request = http::Request::get(uri).body(()).expect("valid");
             client
                 .clone()
@@ -418,23 +420,23 @@ fn cancelling_many_old_streams_is_not_a_rapid_reset() {
                 .send_request(request, true)
                 .expect("sent")
         };
-        let under_way = async |count| {
+        let wait_for_active = async |count| {
             while super::support::stat(&proxy, "http.test.downstream_rq_active") != count {
                 tokio::task::yield_now().await;
             }
         };
         let mut watches = Vec::new();
         for _ in 0..300 {
-            watches.push(ask("http://a/watch").await);
+            watches.push(send_request("http://a/watch").await);
         }
-        under_way(300).await;
+        wait_for_active(300).await;
         tokio::time::pause();
         tokio::time::advance(std::time::Duration::from_secs(2)).await;
         tokio::time::resume();
         drop(watches);
-        under_way(0).await;
+        wait_for_active(0).await;
         assert_eq!(
-            ask("http://a/else")
+            send_request("http://a/else")
                 .await
                 .0
                 .await

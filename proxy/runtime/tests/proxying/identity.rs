@@ -38,15 +38,15 @@ impl Mesh {
         );
         Mesh {
             plane,
-            ca: ca.expect("authority"),
+            ca: ca.expect("create the CA"),
             proxy,
         }
     }
 
     /// Waits for the next CSR. The first on a stream arrives with the CDS request, and later ones with SDS requests.
-    async fn next_csr(&self, with: Kind) -> String {
+    async fn next_csr(&self, kind: Kind) -> String {
         let node = loop {
-            if let Some(node) = self.plane.request(with).await.node {
+            if let Some(node) = self.plane.request(kind).await.node {
                 break node;
             }
         };
@@ -69,7 +69,7 @@ impl Mesh {
                 ..DataSource::default()
             })
         };
-        let own = tls::TlsCertificate {
+        let workload_certificate = tls::TlsCertificate {
             certificate_chain: inline(certificate.pem()),
             ..Default::default()
         };
@@ -78,7 +78,10 @@ impl Mesh {
             ..Default::default()
         };
         let secrets = [
-            (WORKLOAD_SECRET, tls::secret::Type::TlsCertificate(own)),
+            (
+                WORKLOAD_SECRET,
+                tls::secret::Type::TlsCertificate(workload_certificate),
+            ),
             (
                 ROOT_CA_SECRET,
                 tls::secret::Type::ValidationContext(believed),
@@ -125,7 +128,7 @@ fn renewal_uses_new_key_and_keeps_old_certificate_until_issued() {
 }
 
 #[test]
-fn unanswered_renewal_is_retried_on_new_stream() {
+fn renewal_without_response_is_retried_on_new_stream() {
     run(async {
         let mesh = Mesh::start().await;
         let first = mesh.next_csr(Kind::Cluster).await;
@@ -143,7 +146,7 @@ async fn next<M: Message + Default>(response: &mut http::Response<h2::RecvStream
         .data()
         .await
         .expect("message")
-        .expect("whole");
+        .expect("read the message");
     M::decode(&frame[5..]).expect("valid message")
 }
 

@@ -64,7 +64,8 @@ fn weighted_clusters_split_traffic() {
             get(proxy.address, "/").await;
         }
         let share = one.requests.borrow().len();
-        // The expected share is 30% of 200, within five standard deviations of 6.5.
+        // The expected share is 30% of 200 requests, or 60. The bounds allow five standard deviations of 6.5 requests
+        // each.
         assert!((28..=92).contains(&share), "{share} of 200");
         assert_eq!(share + two.requests.borrow().len(), 200);
     });
@@ -73,12 +74,12 @@ fn weighted_clusters_split_traffic() {
 #[test]
 fn a_failing_host_is_ejected_and_returns() {
     run(async {
-        let (bad, good) = (
+        let (failing, healthy) = (
             responding(|_| status("500 Internal Server Error", "")).await,
             responding(|_| ok("")).await,
         );
-        let mut watched = cluster("back", &[bad.address, good.address]);
-        watched.outlier = Some(OutlierDetection {
+        let mut with_outlier_detection = cluster("back", &[failing.address, healthy.address]);
+        with_outlier_detection.outlier = Some(OutlierDetection {
             consecutive_5xx: 2,
             max_ejection_percent: 100,
             interval: Duration::from_millis(50),
@@ -87,7 +88,7 @@ fn a_failing_host_is_ejected_and_returns() {
         });
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
-            vec![watched],
+            vec![with_outlier_detection],
         )
         .await;
         let active = || stat(&proxy, "cluster.back.outlier_detection.ejections_active");
@@ -95,7 +96,7 @@ fn a_failing_host_is_ejected_and_returns() {
         while active() == 0 {
             get(proxy.address, "/").await;
         }
-        assert_eq!(bad.requests.borrow().len(), 2);
+        assert_eq!(failing.requests.borrow().len(), 2);
         loop {
             let response = get(proxy.address, "/").await;
             if active() == 0 {

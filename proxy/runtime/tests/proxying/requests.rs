@@ -50,14 +50,18 @@ fn forwards_requests_and_responses() {
         }
         // Both the downstream and the upstream connection were reused.
         assert_eq!(back.connections.get(), 1);
-        let seen = back.requests.borrow();
+        let received = back.requests.borrow();
         for expected in [
             "host: shop\r\n",
             "x-mine: 1\r\n",
             "x-request-id: ",
             "x-forwarded-proto: http\r\n",
         ] {
-            assert!(seen[0].contains(expected), "{expected} in {}", seen[0]);
+            assert!(
+                received[0].contains(expected),
+                "{expected} in {}",
+                received[0]
+            );
         }
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_200"), 2);
         assert_eq!(stat(&proxy, "cluster.back.upstream_cx_total"), 1);
@@ -115,18 +119,18 @@ fn passes_bodies_of_either_framing() {
         let request = "POST /x HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n";
         let response = client.request(request).await;
         assert_eq!(response.status, 200);
-        let seen = back.requests.borrow();
+        let received = back.requests.borrow();
         assert!(
-            seen[0].ends_with("hello") && seen[0].contains("content-length: 5"),
+            received[0].ends_with("hello") && received[0].contains("content-length: 5"),
             "{}",
-            seen[0]
+            received[0]
         );
         assert!(
-            seen[1].contains("transfer-encoding: chunked"),
+            received[1].contains("transfer-encoding: chunked"),
             "{}",
-            seen[1]
+            received[1]
         );
-        let body: String = seen[1].split("\r\n\r\n").skip(1).collect();
+        let body: String = received[1].split("\r\n\r\n").skip(1).collect();
         assert!(body.contains("abc") && body.contains("de"), "{body}");
     });
 }
@@ -159,11 +163,11 @@ fn a_body_that_is_larger_than_the_buffer_streams_through() {
 #[test]
 fn upgrades_become_tunnels() {
     run(async {
-        let back = upstream(|mut stream, seen| async move {
+        let back = upstream(|mut stream, received| async move {
             let request = support::read_request(&mut stream, &mut Vec::new()).await.expect("request");
-            seen.borrow_mut().push(request);
+            received.borrow_mut().push(request);
             let response = b"HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n\r\nearly";
-            stream.write_all(response).await.expect("answer");
+            stream.write_all(response).await.expect("write the response");
             let mut buffer = [0_u8; 64];
             while let Ok(read) = stream.read(&mut buffer).await {
                 if read == 0 || stream.write_all(&buffer[..read]).await.is_err() {
@@ -183,17 +187,17 @@ fn upgrades_become_tunnels() {
         let proxy = support::with_manager(manager, vec![cluster("back", &[back.address])]).await;
         let mut client = Client::connect(proxy.address).await;
         client.send("GET /chat HTTP/1.1\r\nhost: a\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\r\n").await;
-        let mut seen = Vec::new();
+        let mut received = Vec::new();
         let mut buffer = [0_u8; 1024];
-        while !seen.ends_with(b"early") {
+        while !received.ends_with(b"early") {
             let read = client.stream.read(&mut buffer).await.expect("read");
-            assert!(read > 0, "{}", String::from_utf8_lossy(&seen));
-            seen.extend_from_slice(&buffer[..read]);
+            assert!(read > 0, "{}", String::from_utf8_lossy(&received));
+            received.extend_from_slice(&buffer[..read]);
         }
         assert!(
-            seen.starts_with(b"HTTP/1.1 101 "),
+            received.starts_with(b"HTTP/1.1 101 "),
             "{}",
-            String::from_utf8_lossy(&seen)
+            String::from_utf8_lossy(&received)
         );
         client.send("ping").await;
         client
@@ -236,11 +240,11 @@ fn mirrors_are_sent_and_not_waited_for() {
         while copy.requests.borrow().is_empty() {
             tokio::task::yield_now().await;
         }
-        let seen = copy.requests.borrow();
+        let received = copy.requests.borrow();
         assert!(
-            seen[0].contains("host: shop-shadow\r\n") && seen[0].ends_with("body"),
+            received[0].contains("host: shop-shadow\r\n") && received[0].ends_with("body"),
             "{}",
-            seen[0]
+            received[0]
         );
     });
 }
@@ -272,14 +276,14 @@ fn truncated_upstream_response_is_aborted_downstream() {
 #[test]
 fn client_disconnect_releases_upstream_resources() {
     run(async {
-        let back = upstream(|mut stream, seen| async move {
+        let back = upstream(|mut stream, received| async move {
             let request = support::read_request(&mut stream, &mut Vec::new())
                 .await
                 .unwrap_or_default();
-            seen.borrow_mut().push(request);
+            received.borrow_mut().push(request);
             // Never respond, and wait for the proxy to close the connection.
             let _ = stream.read(&mut [0_u8; 1]).await;
-            seen.borrow_mut().push("closed".into());
+            received.borrow_mut().push("closed".into());
         })
         .await;
         let proxy = http(
@@ -320,11 +324,11 @@ fn h2c_upgrade_is_ignored() {
             )
             .await;
         assert_eq!((response.status, &*response.body), (200, "plain"));
-        let seen = back.requests.borrow();
+        let received = back.requests.borrow();
         assert!(
-            !seen[0].contains("h2c") && !seen[0].contains("settings"),
+            !received[0].contains("h2c") && !received[0].contains("settings"),
             "{}",
-            seen[0]
+            received[0]
         );
     });
 }
@@ -344,8 +348,8 @@ fn proxy_sends_100_continue() {
         assert_eq!(client.request(head).await.status, 100);
         let response = client.request("ab").await;
         assert_eq!((response.status, &*response.body), (200, "well"));
-        let seen = back.requests.borrow();
-        assert!(!seen[0].contains("\r\nexpect:"), "{}", seen[0]);
+        let received = back.requests.borrow();
+        assert!(!received[0].contains("\r\nexpect:"), "{}", received[0]);
     });
 }
 
@@ -371,13 +375,13 @@ fn connection_past_max_duration_is_not_reused() {
         client.request(request).await;
         assert_eq!(back.connections.get(), 2);
         // The PROXY protocol header is sent once per connection, before any other data.
-        let own = client.stream.local_addr().expect("local address");
-        let proxy_header = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {} ", own.port());
-        let seen = back.requests.borrow();
-        let begins: Vec<bool> = seen
+        let client_address = client.stream.local_addr().expect("local address");
+        let proxy_header = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {} ", client_address.port());
+        let received = back.requests.borrow();
+        let has_proxy_header: Vec<bool> = received
             .iter()
             .map(|one| one.starts_with(&proxy_header))
             .collect();
-        assert_eq!(begins, [true, false, true], "{seen:?}");
+        assert_eq!(has_proxy_header, [true, false, true], "{received:?}");
     });
 }

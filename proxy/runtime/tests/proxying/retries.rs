@@ -30,7 +30,7 @@ fn retrying(on: &str, times: u32) -> RouteForward {
 fn retries_replay_body_until_success() {
     run(async {
         let failures = Cell::new(2);
-        let back = responding(move |_| {
+        let backend = responding(move |_| {
             let left = failures.get();
             failures.set(left - 1);
             if left > 0 {
@@ -45,7 +45,7 @@ fn retries_replay_body_until_success() {
                 "/",
                 RouteAction::Forward(Box::new(retrying("5xx", 3))),
             )],
-            vec![cluster("back", &[back.address])],
+            vec![cluster("back", &[backend.address])],
         )
         .await;
         let mut client = Client::connect(proxy.address).await;
@@ -54,12 +54,13 @@ fn retries_replay_body_until_success() {
             .await;
         assert_eq!((response.status, &*response.body), (200, "well"));
         assert!(
-            back.requests
+            backend
+                .requests
                 .borrow()
                 .iter()
                 .all(|request| request.ends_with("body"))
         );
-        assert_eq!(back.requests.borrow().len(), 3);
+        assert_eq!(backend.requests.borrow().len(), 3);
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_retry"), 2);
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_retry_success"), 1);
     });
@@ -94,8 +95,8 @@ fn connect_failure_is_retried_and_reported() {
 #[test]
 fn timeout_returns_504() {
     run(async {
-        let back = super::support::upstream(|stream, _| async move {
-            let _held = stream;
+        let backend = super::support::upstream(|stream, _| async move {
+            let _open_stream = stream;
             std::future::pending::<()>().await;
         })
         .await;
@@ -103,7 +104,7 @@ fn timeout_returns_504() {
         action.timeout = Some(Duration::from_millis(500));
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(action)))],
-            vec![cluster("back", &[back.address])],
+            vec![cluster("back", &[backend.address])],
         )
         .await;
         let response = get(proxy.address, "/").await;
@@ -118,10 +119,10 @@ fn timeout_returns_504() {
 #[test]
 fn upstream_close_returns_503() {
     run(async {
-        let back = responding(|_| String::new()).await;
+        let backend = responding(|_| String::new()).await;
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
-            vec![cluster("back", &[back.address])],
+            vec![cluster("back", &[backend.address])],
         )
         .await;
         let response = get(proxy.address, "/").await;
@@ -134,12 +135,12 @@ fn upstream_close_returns_503() {
 #[test]
 fn body_overflowing_buffer_during_ext_authz_is_sent_once_in_full() {
     run(async {
-        let back = responding(|_| status("503 Service Unavailable", "no")).await;
-        let guard = responding(|_| ok("")).await;
+        let backend = responding(|_| status("503 Service Unavailable", "no")).await;
+        let authz_server = responding(|_| ok("")).await;
         let mut route = route("/", RouteAction::Forward(Box::new(retrying("5xx", 3))));
         route.request_body_buffer_limit = Some(10);
         let authorizer = Arc::new(Authorizer {
-            callee: ExternalService {
+            service: ExternalService {
                 cluster: "guard".into(),
                 timeout: Duration::from_secs(20),
                 ..ExternalService::default()
@@ -163,8 +164,8 @@ fn body_overflowing_buffer_during_ext_authz_is_sent_once_in_full() {
         let proxy = with_manager(
             manager,
             vec![
-                cluster("back", &[back.address]),
-                cluster("guard", &[guard.address]),
+                cluster("back", &[backend.address]),
+                cluster("guard", &[authz_server.address]),
             ],
         )
         .await;
@@ -181,9 +182,10 @@ fn body_overflowing_buffer_during_ext_authz_is_sent_once_in_full() {
                 .body,
             "no"
         );
-        assert!(guard.requests.borrow()[0].ends_with(&format!("\r\n{}", &body[..20])));
+        assert!(authz_server.requests.borrow()[0].ends_with(&format!("\r\n{}", &body[..20])));
         assert_eq!(
-            back.requests
+            backend
+                .requests
                 .borrow()
                 .iter()
                 .map(|it| it.ends_with(&body))

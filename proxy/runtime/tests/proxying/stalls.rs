@@ -18,7 +18,7 @@ use super::support::{
 
 /// Enough streams that their windows add up to more than the connection window.
 const STALLED_STREAMS: usize = 12;
-/// Larger than the protocol's initial window, so it needs window updates.
+/// Size of a test body. It exceeds HTTP/2's initial window, so a transfer needs window updates.
 const BODY_BYTES: usize = 100_000;
 
 /// Sends as much as the peer's windows allow, until the stream is reset.
@@ -224,7 +224,7 @@ fn timeouts_release_the_upstream_streams_of_stalled_clients() {
 }
 
 #[test]
-fn the_route_timeout_spares_a_slow_client_once_the_upstream_has_finished() {
+fn route_timeout_does_not_apply_after_upstream_finishes() {
     run(async {
         let timeout = Duration::from_secs(2);
         let proxy = proxy_with_timeouts(backend(100).await.1, timeout, Duration::ZERO).await;
@@ -238,7 +238,7 @@ fn the_route_timeout_spares_a_slow_client_once_the_upstream_has_finished() {
 }
 
 #[test]
-fn a_burst_is_served_while_stalled_streams_fill_the_upstream_s_stream_limit() {
+fn burst_is_served_while_stalled_streams_fill_upstream_stream_limit() {
     run(async {
         let (_backend, cluster) = backend(2).await;
         let proxy = proxy_to(cluster).await;
@@ -246,7 +246,8 @@ fn a_burst_is_served_while_stalled_streams_fill_the_upstream_s_stream_limit() {
             stalled_download(&proxy).await,
             stalled_download(&proxy).await,
         ];
-        // One connection delivers the requests together, before a new upstream connection has its SETTINGS.
+        // Send all requests on one connection, so that they reach the pool together, before a new upstream connection
+        // has received its SETTINGS.
         let client = Http2Client::connect(&proxy, 0).await;
         let _burst = join_all((0..7).map(|_| client.request("/endless", 0))).await;
         assert_served(&proxy).await;
@@ -260,10 +261,10 @@ fn a_pending_request_gets_the_stream_that_another_request_frees() {
         cluster.thresholds.default.max_connections = 1;
         let proxy = proxy_to(cluster).await;
         let _stalled = stalled_download(&proxy).await;
-        let leaving = stalled_download(&proxy).await;
+        let disconnecting = stalled_download(&proxy).await;
         tokio::join!(assert_served(&proxy), async {
             wait_for_stat(&proxy, "cluster.back.upstream_rq_pending_active", 1).await;
-            drop(leaving);
+            drop(disconnecting);
         });
         assert_eq!(backend.connections.get(), 1);
     });
@@ -293,7 +294,8 @@ fn a_connection_whose_upstream_withholds_its_window_is_avoided_if_limits_allow()
             let (_response, stream) = client.post("/unread").await;
             tokio::task::spawn_local(flood(stream));
             wait_for_stat(&proxy, "cluster.back.upstream_rq_active", 1).await;
-            // Requests without a body are served until the pool wants another connection, and afterwards.
+            // Send requests without a body until the pool tries to open another connection. They must be served both
+            // before and after that point.
             let overflowed = || stat(&proxy, "cluster.back.upstream_cx_overflow") > 0;
             while backend.connections.get() == 1 && !overflowed() {
                 assert_served(&proxy).await;

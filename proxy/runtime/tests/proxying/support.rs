@@ -252,7 +252,7 @@ pub async fn read_request(stream: &mut TcpStream, rest: &mut Vec<u8>) -> Option<
             let length = head
                 .lines()
                 .find_map(|line| line.strip_prefix("content-length: "));
-            let whole = if let Some(length) = length {
+            let complete = if let Some(length) = length {
                 let length: usize = length.parse().expect("length");
                 (body.len() >= length).then_some(end + 4 + length)
             } else if head.contains("transfer-encoding: chunked") {
@@ -260,9 +260,9 @@ pub async fn read_request(stream: &mut TcpStream, rest: &mut Vec<u8>) -> Option<
             } else {
                 Some(end + 4)
             };
-            if let Some(whole) = whole {
-                let request = text[..whole].to_owned();
-                rest.drain(..whole);
+            if let Some(complete) = complete {
+                let request = text[..complete].to_owned();
+                rest.drain(..complete);
                 return Some(request);
             }
         }
@@ -348,7 +348,7 @@ impl Client {
                 let length = head
                     .lines()
                     .find_map(|line| line.strip_prefix("content-length: "));
-                let whole = if let Some(length) = length {
+                let complete = if let Some(length) = length {
                     let length: usize = length.parse().expect("length");
                     (after.len() >= length).then(|| (length, after[..length].to_owned()))
                 } else if head.contains("transfer-encoding: chunked") {
@@ -358,8 +358,8 @@ impl Client {
                 } else {
                     Some((0, String::new()))
                 };
-                if let Some((taken, body)) = whole {
-                    self.rest.drain(..end + 4 + taken);
+                if let Some((consumed, body)) = complete {
+                    self.rest.drain(..end + 4 + consumed);
                     let status = head[9..12].parse().expect("status");
                     return Some(RawResponse { status, head, body });
                 }

@@ -44,16 +44,19 @@ async fn destination_service(path: &str) -> (String, String) {
 #[test]
 fn requests_are_labelled_with_destination_service() {
     run(async {
-        let of = |host: &str, name: &str| (host.to_owned(), name.to_owned());
+        let service = |host: &str, name: &str| (host.to_owned(), name.to_owned());
         assert_eq!(
             destination_service("/known").await,
-            of("shop.default", "shop")
+            service("shop.default", "shop")
         );
         // Without a cluster, the request's authority is used.
-        assert_eq!(destination_service("/direct").await, of("shop", "shop"));
+        assert_eq!(
+            destination_service("/direct").await,
+            service("shop", "shop")
+        );
         assert_eq!(
             destination_service("/else").await,
-            of("shop", "PassthroughCluster")
+            service("shop", "PassthroughCluster")
         );
     });
 }
@@ -121,9 +124,9 @@ fn overrides_drop_split_and_merge_series() {
 fn closed_listeners_refuse_connections() {
     run(async {
         let upstream = responding(|_| ok("yes")).await;
-        let back = cluster("back", &[upstream.address]);
+        let backend = cluster("back", &[upstream.address]);
         let routes = vec![route("/", RouteAction::Forward(Box::new(forward("back"))))];
-        let proxy = http(routes, vec![back]).await;
+        let proxy = http(routes, vec![backend]).await;
         proxy.drain.stop_accepting(true);
         assert_eq!(
             get(proxy.address, "/").await.status,

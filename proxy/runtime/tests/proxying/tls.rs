@@ -26,7 +26,7 @@ impl TestCa {
         let key = rcgen::KeyPair::generate().expect("key");
         let mut parameters = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
         parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        let certificate = parameters.self_signed(&key).expect("authority");
+        let certificate = parameters.self_signed(&key).expect("create the CA");
         Self {
             certificate,
             issuer: rcgen::Issuer::new(parameters, key),
@@ -95,7 +95,7 @@ fn originating(ca: &TestCa, names: &[&str]) -> UpstreamTls {
 /// Starts a second proxy that terminates TLS in front of a plaintext upstream.
 async fn tls_upstream(
     ca: &TestCa,
-    behind: &Upstream,
+    plaintext: &Upstream,
 ) -> (super::support::Proxy, std::net::SocketAddr) {
     let address = reserve_address();
     let list = vec![route("/", RouteAction::Forward(Box::new(forward("plain"))))];
@@ -103,7 +103,7 @@ async fn tls_upstream(
     secured.tls = Some(Arc::new(terminating(ca.issue("back.test"))));
     let snapshot = Snapshot::default()
         .with_listener(listener("tls", address, vec![secured]))
-        .with_cluster(cluster("plain", &[behind.address]));
+        .with_cluster(cluster("plain", &[plaintext.address]));
     (proxy(snapshot, address).await, address)
 }
 
@@ -168,8 +168,8 @@ fn server_with_wrong_san_or_ca_is_rejected() {
 fn tls_client_is_served() {
     run(async {
         let ca = TestCa::new();
-        let back = responding(|_| ok("well")).await;
-        let (_inner, secured) = tls_upstream(&ca, &back).await;
+        let backend = responding(|_| ok("well")).await;
+        let (_inner, secured) = tls_upstream(&ca, &backend).await;
         let stream = TcpStream::connect(secured).await.expect("connect");
         let name = ServerName::try_from("back.test").expect("name");
         let mut stream = ca.client().connect(name, stream).await.expect("handshake");
@@ -189,7 +189,7 @@ fn passthrough_routes_by_sni() {
         let ca = TestCa::new();
         let plain = responding(|_| ok("through")).await;
         let (_inner, secured) = tls_upstream(&ca, &plain).await;
-        let nothing = upstream(|stream, _| async move { drop(stream) }).await;
+        let closing_upstream = upstream(|stream, _| async move { drop(stream) }).await;
         let address = reserve_address();
         let tcp = |name: &str| {
             Filter::Tcp(Arc::new(TcpProxy {
@@ -215,7 +215,7 @@ fn passthrough_routes_by_sni() {
         let snapshot = Snapshot::default()
             .with_listener(passing)
             .with_cluster(cluster("named", &[secured]))
-            .with_cluster(cluster("other", &[nothing.address]));
+            .with_cluster(cluster("other", &[closing_upstream.address]));
         let _proxy = proxy(snapshot, address).await;
         let stream = TcpStream::connect(address).await.expect("connect");
         let name = ServerName::try_from("back.test").expect("name");
@@ -230,7 +230,7 @@ fn passthrough_routes_by_sni() {
         let stream = TcpStream::connect(address).await.expect("connect");
         let other = ServerName::try_from("elsewhere.example").expect("name");
         assert!(ca.client().connect(other, stream).await.is_err());
-        assert_eq!(nothing.connections.get(), 1);
+        assert_eq!(closing_upstream.connections.get(), 1);
     });
 }
 

@@ -28,7 +28,7 @@ fn tcp(cluster: &str) -> Filter {
 #[test]
 fn relays_both_directions_with_half_close() {
     run(async {
-        let back = upstream(|mut stream, seen| async move {
+        let backend = upstream(|mut stream, seen| async move {
             let mut all = Vec::new();
             stream.read_to_end(&mut all).await.expect("read");
             seen.borrow_mut().push(all.len().to_string());
@@ -39,15 +39,24 @@ fn relays_both_directions_with_half_close() {
         let address = reserve_address();
         let snapshot = Snapshot::default()
             .with_listener(listener("tcp", address, vec![chain(tcp("back"))]))
-            .with_cluster(cluster("back", &[back.address]));
+            .with_cluster(cluster("back", &[backend.address]));
         let proxy = proxy(snapshot, address).await;
         let mut client = Client::connect(address).await;
         let sent = vec![7_u8; 1 << 20];
         client.stream.write_all(&sent).await.expect("write");
         client.stream.shutdown().await.expect("shutdown");
-        let mut got = Vec::new();
-        client.stream.read_to_end(&mut got).await.expect("read");
-        assert!(got == sent, "{} of {} bytes", got.len(), sent.len());
+        let mut received = Vec::new();
+        client
+            .stream
+            .read_to_end(&mut received)
+            .await
+            .expect("read");
+        assert!(
+            received == sent,
+            "{} of {} bytes",
+            received.len(),
+            sent.len()
+        );
         assert_eq!(
             stat(&proxy, "tcp.tcp.downstream_cx_rx_bytes_total"),
             1 << 20
@@ -59,7 +68,7 @@ fn relays_both_directions_with_half_close() {
 #[test]
 fn server_first_protocol_is_not_delayed() {
     run(async {
-        let back = upstream(|mut stream, _| async move {
+        let backend = upstream(|mut stream, _| async move {
             stream.write_all(b"220 ready\r\n").await.expect("greeting");
             let _ = stream.read(&mut [0_u8; 1]).await;
         })
@@ -75,7 +84,7 @@ fn server_first_protocol_is_not_delayed() {
         };
         let snapshot = Snapshot::default()
             .with_listener(inspecting)
-            .with_cluster(cluster("back", &[back.address]));
+            .with_cluster(cluster("back", &[backend.address]));
         let _proxy = proxy(snapshot, address).await;
         let mut client = Client::connect(address).await;
         let mut greeting = [0_u8; 11];

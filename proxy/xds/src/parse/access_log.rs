@@ -6,7 +6,7 @@ use std::sync::Arc;
 use trireme_proxy_core::config::{AccessLog, AccessLogFormat, AccessLogSink, LogFilter};
 use trireme_proxy_core::format::Format;
 
-use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::matcher;
 use super::value::{inline, texts};
 use crate::pb::envoy::config::accesslog::v3 as proto;
@@ -30,8 +30,12 @@ pub(super) fn access_logs(field: &str, logs: &[proto::AccessLog]) -> ParseResult
 fn filter(message: &proto::AccessLogFilter) -> ParseResult<LogFilter> {
     use proto::access_log_filter::FilterSpecifier as Kind;
     match &message.filter_specifier {
-        Some(Kind::StatusCodeFilter(it)) => compared(it.comparison.as_ref(), LogFilter::Status),
-        Some(Kind::DurationFilter(it)) => compared(it.comparison.as_ref(), LogFilter::Duration),
+        Some(Kind::StatusCodeFilter(it)) => {
+            comparison_filter(it.comparison.as_ref(), LogFilter::Status)
+        }
+        Some(Kind::DurationFilter(it)) => {
+            comparison_filter(it.comparison.as_ref(), LogFilter::Duration)
+        }
         Some(Kind::ResponseFlagFilter(it)) => Ok(LogFilter::Flags(texts(&it.flags))),
         Some(Kind::HeaderFilter(proto::HeaderFilter {
             header: Some(header),
@@ -50,18 +54,18 @@ fn filter(message: &proto::AccessLogFilter) -> ParseResult<LogFilter> {
     }
 }
 
-fn compared(
+fn comparison_filter(
     message: Option<&proto::ComparisonFilter>,
-    within: fn(RangeInclusive<u64>) -> LogFilter,
+    to_filter: fn(RangeInclusive<u64>) -> LogFilter,
 ) -> ParseResult<LogFilter> {
     use proto::comparison_filter::Op;
-    let message = message.ok_or_else(|| invalid_field("comparison", "must be given"))?;
+    let message = message.ok_or_else(|| invalid_field("comparison", "is required"))?;
     let value = u64::from(message.value.as_ref().map_or(0, |it| it.default_value));
     match Op::try_from(message.op) {
-        Ok(Op::Eq) => Ok(within(value..=value)),
-        Ok(Op::Ne) => Ok(LogFilter::Not(Box::new(within(value..=value)))),
-        Ok(Op::Ge) => Ok(within(value..=u64::MAX)),
-        Ok(Op::Le) => Ok(within(0..=value)),
+        Ok(Op::Eq) => Ok(to_filter(value..=value)),
+        Ok(Op::Ne) => Ok(LogFilter::Not(Box::new(to_filter(value..=value)))),
+        Ok(Op::Ge) => Ok(to_filter(value..=u64::MAX)),
+        Ok(Op::Le) => Ok(to_filter(0..=value)),
         Err(_) => Err(invalid_field(
             "comparison.op",
             format!("{} is not known", message.op),
@@ -71,7 +75,7 @@ fn compared(
 
 fn access_log(log: &proto::AccessLog) -> ParseResult<AccessLog> {
     let Some(proto::access_log::ConfigType::TypedConfig(any)) = &log.config_type else {
-        return Err(invalid_field("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "is required"));
     };
     let url = any.type_url.as_str();
     let log = if url == type_url::<FileAccessLog>() {

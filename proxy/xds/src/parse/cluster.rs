@@ -8,7 +8,7 @@ use trireme_proxy_core::config::{
     UpstreamConnection,
 };
 
-use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{flag, ip, number, origin, port, positive, struct_labels, text};
 use super::{endpoint, limits, load_balancing, protocol, tls};
 use crate::metadata;
@@ -68,7 +68,7 @@ fn read(message: &proto::Cluster) -> ParseResult<Cluster> {
     } else if by_name {
         return Err(invalid_field(
             "load_assignment",
-            "must be given for clusters resolved by DNS",
+            "is required for clusters resolved by DNS",
         ));
     }
     cluster.dns = dns(message)?;
@@ -218,7 +218,7 @@ fn sockets(message: &proto::Cluster, cluster: &mut Cluster) -> ParseResult<()> {
         |one| {
             let labels = one.r#match.as_ref().map(struct_labels).transpose();
             let Some(socket) = &one.transport_socket else {
-                return Err(invalid_field("transport_socket", "must be given"));
+                return Err(invalid_field("transport_socket", "is required"));
             };
             Ok(TransportMatch {
                 name: one.name.as_str().into(),
@@ -230,14 +230,14 @@ fn sockets(message: &proto::Cluster, cluster: &mut Cluster) -> ParseResult<()> {
     let Some(socket) = &message.transport_socket else {
         return Ok(());
     };
-    let within = "transport_socket";
-    let wrapped = proxy_protocol(socket).at(within)?;
+    let field = "transport_socket";
+    let wrapped = proxy_protocol(socket).at(field)?;
     let (version, inner) = match &wrapped {
         Some((version, inner)) => (Some(*version), inner),
         None => (None, socket),
     };
     cluster.connection.proxy_protocol = version;
-    cluster.tls = tls::upstream(inner).at(within)?.map(Arc::new);
+    cluster.tls = tls::upstream(inner).at(field)?.map(Arc::new);
     Ok(())
 }
 
@@ -268,7 +268,7 @@ fn proxy_protocol(
         Some(inner) => Ok(Some((version, inner))),
         None => Err(invalid_field(
             "typed_config.transport_socket",
-            "must be given",
+            "is required",
         )),
     }
 }
@@ -285,7 +285,10 @@ pub(super) fn original_dst(
         let name = text(&config.http_header_name).unwrap_or_else(|| HEADER.into());
         cluster.original_dst_header = Some(name.to_ascii_lowercase().into());
     }
-    let given = number(config.upstream_port_override.as_ref());
-    cluster.original_dst_port = given.map(port).transpose().at("upstream_port_override")?;
+    let port_override = number(config.upstream_port_override.as_ref());
+    cluster.original_dst_port = port_override
+        .map(port)
+        .transpose()
+        .at("upstream_port_override")?;
     Ok(())
 }

@@ -7,7 +7,7 @@ use trireme_proxy_core::config::{
     Address, Endpoint, EndpointHealth, Endpoints, Labels, Locality, LocalityEndpoints,
 };
 
-use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{fraction, host_and_port, ip, labels, number, text};
 use crate::metadata::{self, ENVOY_LB, ENVOY_TRANSPORT_SOCKET_MATCH, ISTIO};
 use crate::pb::envoy::config::core::v3 as core;
@@ -23,28 +23,28 @@ pub(super) fn endpoints(
 ) -> ParseResult<Endpoints> {
     unsupported(!message.named_endpoints.is_empty(), "named_endpoints")?;
     let mut endpoints = Endpoints::new(&message.cluster_name);
-    let mut shared = Interner::default();
+    let mut interner = Interner::default();
     for (index, locality) in message.endpoints.iter().enumerate() {
-        let read = locality_endpoints(locality, allow_hostnames, &mut shared);
+        let read = locality_endpoints(locality, allow_hostnames, &mut interner);
         endpoints
             .localities
             .push(read.at_element("endpoints", index, "")?);
     }
     check_priorities(&endpoints)?;
     if let Some(policy) = &message.policy {
-        let within = "policy";
+        let field = "policy";
         unsupported(
             policy.endpoint_stale_after.is_some(),
             "endpoint_stale_after",
         )
-        .at(within)?;
+        .at(field)?;
         if let Some(factor) = number(policy.overprovisioning_factor.as_ref()) {
             if factor < 100 {
                 return Err(invalid_field(
                     "overprovisioning_factor",
                     "must be at least 100",
                 ))
-                .at(within);
+                .at(field);
             }
             endpoints.overprovisioning_factor = factor;
         }
@@ -52,11 +52,11 @@ pub(super) fn endpoints(
         endpoints.drop_overloads = each("drop_overloads", &policy.drop_overloads, |overload| {
             let share = match &overload.drop_percentage {
                 Some(share) => fraction(share).at("drop_percentage")?,
-                None => return Err(invalid_field("drop_percentage", "must be given")),
+                None => return Err(invalid_field("drop_percentage", "is required")),
             };
             Ok((Arc::from(overload.category.as_str()), share))
         })
-        .at(within)?;
+        .at(field)?;
     }
     Ok(endpoints)
 }
@@ -102,7 +102,7 @@ impl Interner {
 fn locality_endpoints(
     message: &proto::LocalityLbEndpoints,
     allow_hostnames: bool,
-    shared: &mut Interner,
+    interner: &mut Interner,
 ) -> ParseResult<LocalityEndpoints> {
     unsupported(message.proximity.is_some(), "proximity")?;
     if message.priority > MAX_PRIORITY {
@@ -113,7 +113,7 @@ fn locality_endpoints(
     }
     use proto::locality_lb_endpoints::LbConfig;
     #[allow(deprecated)]
-    let listed = match &message.lb_config {
+    let lb_endpoints = match &message.lb_config {
         None => &message.lb_endpoints,
         Some(LbConfig::LoadBalancerEndpoints(list)) => &list.lb_endpoints,
         Some(LbConfig::LedsClusterLocalityConfig(_)) => {
@@ -137,8 +137,8 @@ fn locality_endpoints(
         },
         priority: message.priority,
         weight: number(message.load_balancing_weight.as_ref()),
-        endpoints: each("lb_endpoints", listed, |one| {
-            endpoint(one, allow_hostnames, shared)
+        endpoints: each("lb_endpoints", lb_endpoints, |one| {
+            endpoint(one, allow_hostnames, interner)
         })?,
     })
 }
@@ -146,7 +146,7 @@ fn locality_endpoints(
 fn endpoint(
     message: &proto::LbEndpoint,
     allow_hostnames: bool,
-    shared: &mut Interner,
+    interner: &mut Interner,
 ) -> ParseResult<Endpoint> {
     use proto::lb_endpoint::HostIdentifier;
     let endpoint = match &message.host_identifier {
@@ -157,14 +157,14 @@ fn endpoint(
                 "is not supported by this proxy",
             ));
         }
-        None => return Err(invalid_field("endpoint", "must be given")),
+        None => return Err(invalid_field("endpoint", "is required")),
     };
     unsupported(
         !endpoint.additional_addresses.is_empty(),
         "endpoint.additional_addresses",
     )?;
     let Some(address) = &endpoint.address else {
-        return Err(invalid_field("endpoint.address", "must be given"));
+        return Err(invalid_field("endpoint.address", "is required"));
     };
     let (host, port) = host_and_port(address).at("endpoint.address")?;
     let address = match ip(host) {
@@ -201,19 +201,19 @@ fn endpoint(
         address,
         weight,
         health,
-        hostname: shared.hostname(&endpoint.hostname),
-        labels: shared.labels(message.metadata.as_ref()).at("metadata")?,
+        hostname: interner.hostname(&endpoint.hostname),
+        labels: interner.labels(message.metadata.as_ref()).at("metadata")?,
     })
 }
 
 /// Checks that priorities are contiguous from 0, because failover moves from one priority to the next.
 fn check_priorities(endpoints: &Endpoints) -> ParseResult<()> {
-    let given: std::collections::BTreeSet<u32> = endpoints
+    let priorities: std::collections::BTreeSet<u32> = endpoints
         .localities
         .iter()
         .map(|locality| locality.priority)
         .collect();
-    for (expected, priority) in (0..).zip(given) {
+    for (expected, priority) in (0..).zip(priorities) {
         if priority != expected {
             return Err(reason(format!(
                 "endpoints: priorities must be contiguous, but priority {expected} is missing"

@@ -140,7 +140,7 @@ pub(super) fn reject_any_set(fields: &[(bool, &str)]) -> ParseResult<()> {
 }
 
 /// Adds location context to an error as it propagates.
-pub(super) trait At<T> {
+pub(super) trait ErrorContext<T> {
     fn at(self, field: &str) -> ParseResult<T>;
     /// Adds a list element to the error's path, identified by its name if it has one and by its index otherwise.
     fn at_element(self, field: &str, index: usize, name: &str) -> ParseResult<T>;
@@ -148,7 +148,7 @@ pub(super) trait At<T> {
     fn caused_by(self, metadata: Option<&Metadata>) -> ParseResult<T>;
 }
 
-impl<T, E: Into<FieldError>> At<T> for Result<T, E> {
+impl<T, E: Into<FieldError>> ErrorContext<T> for Result<T, E> {
     fn at(self, field: &str) -> ParseResult<T> {
         self.map_err(|error| {
             let mut field_error = error.into();

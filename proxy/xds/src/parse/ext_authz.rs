@@ -8,7 +8,7 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::format::Format;
 
-use super::error::{At, ParseResult, each, invalid_field, reason, reject_any_set};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, reject_any_set};
 use super::matcher;
 use super::value::{duration, header_name, status, text};
 use crate::pb::envoy::config::core::v3 as core;
@@ -23,8 +23,8 @@ const STATUS_ON_ERROR: u16 = 403;
 /// Replaces a zero timeout, which Envoy treats as no timeout. The value is Istio's default for `ext_authz` providers.
 const ZERO_TIMEOUT_FALLBACK: Duration = Duration::from_secs(600);
 
-fn timeout(given: Option<&google::Duration>, default: Duration) -> ParseResult<Duration> {
-    Ok(match duration("timeout", given)? {
+fn timeout(configured: Option<&google::Duration>, default: Duration) -> ParseResult<Duration> {
+    Ok(match duration("timeout", configured)? {
         Some(Duration::ZERO) => ZERO_TIMEOUT_FALLBACK,
         other => other.unwrap_or(default),
     })
@@ -36,7 +36,7 @@ pub(super) fn header(message: &core::HeaderValue) -> ParseResult<(HeaderName, Fo
     Ok((header_name(&message.key).at("key")?, value))
 }
 
-pub(super) fn grpc_callee(
+pub(super) fn grpc_service_config(
     message: &core::GrpcService,
     default_timeout: Duration,
 ) -> ParseResult<ExternalService> {
@@ -54,14 +54,14 @@ pub(super) fn grpc_callee(
 }
 
 /// Parses an `HttpUri` into the service to call and the path of the URI.
-pub(super) fn http_callee(
+pub(super) fn http_service_config(
     message: Option<&core::HttpUri>,
     default_timeout: Duration,
 ) -> ParseResult<(ExternalService, &str)> {
-    let message = message.ok_or_else(|| reason("must be given"))?;
+    let message = message.ok_or_else(|| reason("is required"))?;
     let Some(core::http_uri::HttpUpstreamType::Cluster(cluster)) = &message.http_upstream_type
     else {
-        return Err(invalid_field("cluster", "must be given"));
+        return Err(invalid_field("cluster", "is required"));
     };
     let rest = message
         .uri
@@ -136,7 +136,7 @@ pub(super) fn http_filter(message: &proto::ExtAuthz) -> ParseResult<Authorizer> 
     ])?;
     let service = match &message.services {
         Some(Services::GrpcService(service)) => Authorizer {
-            callee: grpc_callee(service, DEFAULT_TIMEOUT).at("grpc_service")?,
+            service: grpc_service_config(service, DEFAULT_TIMEOUT).at("grpc_service")?,
             ..Authorizer::default()
         },
         Some(Services::HttpService(service)) => http_service(service).at("http_service")?,
@@ -152,7 +152,7 @@ pub(super) fn http_filter(message: &proto::ExtAuthz) -> ParseResult<Authorizer> 
         .as_ref()
         .map(matcher::metadata);
     Ok(Authorizer {
-        callee: service.callee,
+        service: service.service,
         http: service.http,
         only_if: only_if.transpose().at("filter_enabled_metadata")?,
         allowed_headers: names("allowed_headers", message.allowed_headers.as_ref())?
@@ -167,7 +167,7 @@ pub(super) fn http_filter(message: &proto::ExtAuthz) -> ParseResult<Authorizer> 
             }),
         fails_open: message.failure_mode_allow,
         status_on_error: match &message.status_on_error {
-            Some(given) => status(given.code.unsigned_abs())
+            Some(configured) => status(configured.code.unsigned_abs())
                 .at("status_on_error")?
                 .as_u16(),
             None => STATUS_ON_ERROR,
@@ -194,27 +194,30 @@ fn http_service(message: &proto::HttpService) -> ParseResult<Authorizer> {
         ),
     ])?;
     let (mut callee, _) =
-        http_callee(message.server_uri.as_ref(), DEFAULT_TIMEOUT).at("server_uri")?;
+        http_service_config(message.server_uri.as_ref(), DEFAULT_TIMEOUT).at("server_uri")?;
     callee.headers = each("headers_to_add", &request.headers_to_add, header)?;
-    let passed = |field: &str, list: Option<ListStringMatcher>| {
+    let header_matchers = |field: &str, list: Option<ListStringMatcher>| {
         names(field, list.as_ref()).map(Option::unwrap_or_default)
     };
     #[allow(deprecated)]
     let allowed_headers = names("allowed_headers", request.allowed_headers.as_ref())?;
     Ok(Authorizer {
-        callee,
+        service: callee,
         allowed_headers,
         http: Some(HttpAuthorizer {
             path_prefix: message.path_prefix.as_str().into(),
-            to_upstream: passed(
+            to_upstream: header_matchers(
                 "allowed_upstream_headers",
                 response.allowed_upstream_headers,
             )?,
-            to_client: passed(
+            to_client: header_matchers(
                 "allowed_client_headers_on_success",
                 response.allowed_client_headers_on_success,
             )?,
-            to_denied_client: passed("allowed_client_headers", response.allowed_client_headers)?,
+            to_denied_client: header_matchers(
+                "allowed_client_headers",
+                response.allowed_client_headers,
+            )?,
         }),
         ..Authorizer::default()
     })
@@ -242,13 +245,13 @@ pub(super) fn network_filter(message: &network::ExtAuthz) -> ParseResult<Authori
     let service = message
         .grpc_service
         .as_ref()
-        .ok_or_else(|| invalid_field("grpc_service", "must be given"))?;
+        .ok_or_else(|| invalid_field("grpc_service", "is required"))?;
     let only_if = message
         .filter_enabled_metadata
         .as_ref()
         .map(matcher::metadata);
     Ok(Authorizer {
-        callee: grpc_callee(service, DEFAULT_TIMEOUT).at("grpc_service")?,
+        service: grpc_service_config(service, DEFAULT_TIMEOUT).at("grpc_service")?,
         only_if: only_if.transpose().at("filter_enabled_metadata")?,
         fails_open: message.failure_mode_allow,
         ..Authorizer::default()

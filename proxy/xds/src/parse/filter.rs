@@ -6,7 +6,7 @@ use trireme_proxy_core::config::{
     CorsPolicy, FaultAbort, FaultDelay, FaultPolicy, FilterOverrides, Fraction,
 };
 
-use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{
     flag, fraction, number, optional_runtime_fraction, positive, status, text, texts,
 };
@@ -50,7 +50,7 @@ fn delay(delay: &common_fault::FaultDelay) -> ParseResult<FaultDelay> {
         Some(FaultDelaySecifier::FixedDelay(fixed)) => {
             match positive("fixed_delay", Some(fixed))? {
                 Some(delay) => Ok(FaultDelay::Fixed { delay, share }),
-                None => Err(invalid_field("fixed_delay", "must be given")),
+                None => Err(invalid_field("fixed_delay", "is required")),
             }
         }
         Some(FaultDelaySecifier::HeaderDelay(_)) => Ok(FaultDelay::Header { share }),

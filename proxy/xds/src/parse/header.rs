@@ -2,7 +2,7 @@
 
 use trireme_proxy_core::config::{AppendAction, HeaderAddition, HeaderChanges};
 
-use super::error::{At, ParseResult, each, invalid_field};
+use super::error::{ErrorContext, ParseResult, each, invalid_field};
 use super::value::header_names;
 use crate::pb::envoy::config::core::v3 as core;
 
@@ -16,7 +16,7 @@ pub(super) fn additions(
 fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
     use core::header_value_option::HeaderAppendAction;
     let Some(header) = &option.header else {
-        return Err(invalid_field("header", "must be given"));
+        return Err(invalid_field("header", "is required"));
     };
     if header.key.is_empty() {
         return Err(invalid_field("header.key", "must not be empty"));

@@ -9,7 +9,7 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::format::Format;
 
-use super::error::{At, ParseResult, each, invalid_field, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, unsupported};
 use super::value::{cidr, duration, duration_or, flag, inline, number, positive, text, texts};
 use super::{access_log, header, http_filter, route, telemetry};
 use crate::pb::envoy::config::accesslog::v3 as log;
@@ -196,9 +196,9 @@ fn headers(
     manager.xff_num_trusted_hops = message.xff_num_trusted_hops;
     manager.skip_xff_append = message.skip_xff_append;
     if let Some(internal) = &message.internal_address_config {
-        let within = "internal_address_config";
-        unsupported(internal.unix_sockets, "unix_sockets").at(within)?;
-        manager.internal_addresses = each("cidr_ranges", &internal.cidr_ranges, cidr).at(within)?;
+        let field = "internal_address_config";
+        unsupported(internal.unix_sockets, "unix_sockets").at(field)?;
+        manager.internal_addresses = each("cidr_ranges", &internal.cidr_ranges, cidr).at(field)?;
     }
     let details = message.forward_client_cert_details;
     manager.forward_client_cert = match of::ForwardClientCertDetails::try_from(details) {
@@ -215,10 +215,10 @@ fn headers(
         }
     };
     if let Some(details) = &message.set_current_client_cert_details {
-        let within = "set_current_client_cert_details";
-        unsupported(details.chain, "chain").at(within)?;
-        unsupported(details.issuer, "issuer").at(within)?;
-        unsupported(details.format != 0, "format").at(within)?;
+        let field = "set_current_client_cert_details";
+        unsupported(details.chain, "chain").at(field)?;
+        unsupported(details.issuer, "issuer").at(field)?;
+        unsupported(details.format != 0, "format").at(field)?;
         manager.client_cert_details = ClientCertDetails {
             certificate: details.cert,
             subject: flag(details.subject.as_ref(), false),
@@ -309,28 +309,29 @@ fn limits(
     let Some(common) = &message.common_http_protocol_options else {
         return Ok(());
     };
-    let within = "common_http_protocol_options";
+    let field = "common_http_protocol_options";
     unsupported(
         common.headers_with_underscores_action != 0,
         "headers_with_underscores_action",
     )
-    .at(within)?;
+    .at(field)?;
     manager.idle_timeout = duration_or(
         "idle_timeout",
         common.idle_timeout.as_ref(),
         manager.idle_timeout,
     )
-    .at(within)?;
-    let longest = common.max_connection_duration.as_ref();
-    manager.max_connection_duration = positive("max_connection_duration", longest).at(within)?;
-    let longest = common.max_stream_duration.as_ref();
-    manager.max_stream_duration = duration("max_stream_duration", longest)
-        .at(within)?
-        .filter(|longest| !longest.is_zero());
+    .at(field)?;
+    let max_duration = common.max_connection_duration.as_ref();
+    manager.max_connection_duration =
+        positive("max_connection_duration", max_duration).at(field)?;
+    let max_duration = common.max_stream_duration.as_ref();
+    manager.max_stream_duration = duration("max_stream_duration", max_duration)
+        .at(field)?
+        .filter(|max_duration| !max_duration.is_zero());
     manager.max_requests_per_connection = number(common.max_requests_per_connection.as_ref());
     if let Some(count) = number(common.max_headers_count.as_ref()) {
         if count == 0 {
-            return Err(invalid_field("max_headers_count", "must be greater than 0")).at(within);
+            return Err(invalid_field("max_headers_count", "must be greater than 0")).at(field);
         }
         manager.max_headers_count = count;
     }
@@ -398,7 +399,7 @@ pub(super) fn http2(
     )
     .at(field)?;
     unsupported(message.allow_metadata, "allow_metadata").at(field)?;
-    let window = |name: &str, given: Option<u32>| match given {
+    let window = |name: &str, configured: Option<u32>| match configured {
         Some(bytes) if !(MIN_WINDOW_BYTES..=MAX_WINDOW_BYTES).contains(&bytes) => {
             Err(invalid_field(
                 name,
@@ -502,7 +503,7 @@ fn reply_filter(
             let Some(comparison) = &filter.comparison else {
                 return Err(invalid_field(
                     "status_code_filter.comparison",
-                    "must be given",
+                    "is required",
                 ));
             };
             unsupported(

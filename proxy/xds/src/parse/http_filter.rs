@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use trireme_proxy_core::config::{HttpFilter, NetworkAuthzFilter, RouterFilter};
 
-use super::error::{At, ParseResult, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, invalid_field, reason, unsupported};
 use super::{ext_authz, filter, jwt, rate_limit, rbac_rules};
 use crate::pb::envoy::extensions::filters::http::cors::v3::Cors;
 use crate::pb::envoy::extensions::filters::http::ext_authz::v3::ExtAuthz;
@@ -55,7 +55,7 @@ fn parse_filter(message: &proto::HttpFilter) -> ParseResult<Vec<HttpFilter>> {
             "config_discovery",
             "is not supported by this proxy",
         )),
-        None => Err(invalid_field("typed_config", "must be given")),
+        None => Err(invalid_field("typed_config", "is required")),
     }
 }
 
@@ -95,18 +95,18 @@ fn typed(name: Arc<str>, any: &Any) -> ParseResult<Vec<HttpFilter>> {
 fn rbac_filters(name: &Arc<str>, message: &rbac::Rbac) -> ParseResult<Vec<HttpFilter>> {
     unsupported(message.matcher.is_some(), "matcher")?;
     unsupported(message.shadow_matcher.is_some(), "shadow_matcher")?;
-    let guards = rbac_rules::guards(
+    let authz_filters = rbac_rules::parse_filters(
         message.rules.as_ref(),
         message.shadow_rules.as_ref(),
         &message.shadow_rules_stat_prefix,
     )?;
-    let filters = guards.into_iter().map(|guard| {
+    let filters = authz_filters.into_iter().map(|guard| {
         let name = name.clone();
         match guard {
             NetworkAuthzFilter::Rules(rules) => HttpFilter::Rbac { name, rules },
-            NetworkAuthzFilter::Shadow(trial) => HttpFilter::ShadowRbac {
+            NetworkAuthzFilter::Shadow(shadow_rules) => HttpFilter::ShadowRbac {
                 name,
-                shadow: trial,
+                shadow: shadow_rules,
             },
             NetworkAuthzFilter::Authorizer(authorizer) => HttpFilter::ExtAuthz { name, authorizer },
         }

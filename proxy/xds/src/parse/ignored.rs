@@ -109,7 +109,8 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "CommonHttpProtocolOptions.max_response_headers_kb, max_connection_duration_jitter",
-        "the HTTP library's header limit applies, and jitter only benefits peers",
+        "the HTTP codec's own header size limit applies, and jitter only spreads out reconnections, so it does not \
+         affect responses",
     ),
     (
         "Http1ProtocolOptions.use_balsa_parser, allow_custom_methods",
@@ -117,7 +118,7 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "Http2ProtocolOptions: limits of frames (max_outbound_frames, stream_reset_burst, …), hpack_table_size, enable_huffman_encoding, disallow_obs_text",
-        "the HTTP library provides its own flood protection",
+        "the HTTP/2 codec provides its own flood protection",
     ),
     (
         "HTTP filters istio.stats, istio.metadata_exchange, istio.alpn, istio_authn, envoy.filters.http.grpc_stats",

@@ -7,7 +7,9 @@ use ::http::header::AUTHORIZATION;
 use trireme_proxy_core::config::{Issuer, JwtAuthentication, Requirement, TokenLocation};
 use trireme_proxy_core::jwt::Jwks;
 
-use super::error::{At, ParseResult, each, invalid_field, reason, reject_any_set, unsupported};
+use super::error::{
+    ErrorContext, ParseResult, each, invalid_field, reason, reject_any_set, unsupported,
+};
 use super::route::route_match;
 use super::value::{header_name, inline, optional_header_name, text, texts};
 use crate::pb::envoy::extensions::filters::http::jwt_authn::v3 as proto;
@@ -34,7 +36,7 @@ pub(super) fn rules(message: &proto::JwtAuthentication) -> ParseResult<JwtAuthen
         let matches = rule
             .r#match
             .as_ref()
-            .ok_or_else(|| invalid_field("match", "must be given"))?;
+            .ok_or_else(|| invalid_field("match", "is required"))?;
         reject_any_set(&[
             (matches.runtime_fraction.is_some(), "runtime_fraction"),
             (!matches.dynamic_metadata.is_empty(), "dynamic_metadata"),
@@ -66,7 +68,7 @@ pub(super) fn rules(message: &proto::JwtAuthentication) -> ParseResult<JwtAuthen
 
 fn requirement(message: &proto::JwtRequirement, issuers: &Issuers<'_>) -> ParseResult<Requirement> {
     use proto::jwt_requirement::RequiresType;
-    let several = |field: &str, list: &[proto::JwtRequirement]| match list {
+    let parse_list = |field: &str, list: &[proto::JwtRequirement]| match list {
         [] => Err(invalid_field(field, "must not be empty")),
         _ => each("requirements", list, |it| requirement(it, issuers)).at(field),
     };
@@ -82,10 +84,10 @@ fn requirement(message: &proto::JwtRequirement, issuers: &Issuers<'_>) -> ParseR
             }
         },
         Some(RequiresType::RequiresAny(list)) => {
-            Requirement::Any(several("requires_any", &list.requirements)?)
+            Requirement::Any(parse_list("requires_any", &list.requirements)?)
         }
         Some(RequiresType::RequiresAll(list)) => {
-            Requirement::All(several("requires_all", &list.requirements)?)
+            Requirement::All(parse_list("requires_all", &list.requirements)?)
         }
         Some(RequiresType::AllowMissing(_)) => Requirement::AllowMissing,
         Some(RequiresType::AllowMissingOrFailed(_)) => Requirement::AllowMissingOrFailed,
@@ -126,14 +128,14 @@ fn issuer(message: &proto::JwtProvider) -> ParseResult<Issuer> {
         let path = it.claim_name.split('.').map(Arc::from).collect();
         Ok((header_name(&it.header_name).at("header_name")?, path))
     })?;
-    let listed = message.normalize_payload_in_metadata.as_ref();
+    let normalization = message.normalize_payload_in_metadata.as_ref();
     Ok(Issuer {
         name: text(&message.issuer),
         audiences: texts(&message.audiences),
         keys: Jwks::parse(&inline(keys).at("local_jwks")?),
         clock_skew_s: match message.clock_skew_seconds {
             0 => DEFAULT_CLOCK_SKEW_SECS,
-            given => given.into(),
+            seconds => seconds.into(),
         },
         locations: token_locations(message)?,
         forward: message.forward,
@@ -143,7 +145,7 @@ fn issuer(message: &proto::JwtProvider) -> ParseResult<Issuer> {
         )?,
         claim_headers,
         metadata_key: text(&message.payload_in_metadata),
-        space_delimited_claims: listed
+        space_delimited_claims: normalization
             .map(|it| texts(&it.space_delimited_claims))
             .unwrap_or_default(),
         clear_route_cache: message.clear_route_cache,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trireme_proxy_core::config::{OutlierDetection, RetryBudget, Threshold, Thresholds};
 
-use super::error::{At, ParseResult, invalid_field, unsupported};
+use super::error::{ErrorContext, ParseResult, invalid_field, unsupported};
 use super::value::{duration_or, flag, number, percent, positive, whole_percent};
 use crate::pb::envoy::config::cluster::v3 as proto;
 use crate::pb::envoy::config::cluster::v3::circuit_breakers::Thresholds as Proto;
@@ -16,7 +16,7 @@ pub(super) fn thresholds(message: &proto::CircuitBreakers) -> ParseResult<Thresh
     // As in Envoy, the first entry for each priority is used.
     let (mut default, mut high) = (None, None);
     for (index, one) in message.thresholds.iter().enumerate() {
-        let of = match RoutingPriority::try_from(one.priority) {
+        let slot = match RoutingPriority::try_from(one.priority) {
             Ok(RoutingPriority::Default) => &mut default,
             Ok(RoutingPriority::High) => &mut high,
             Err(_) => {
@@ -27,8 +27,8 @@ pub(super) fn thresholds(message: &proto::CircuitBreakers) -> ParseResult<Thresh
                 .at_element("thresholds", index, "");
             }
         };
-        if of.is_none() {
-            *of = Some(threshold(one).at_element("thresholds", index, "")?);
+        if slot.is_none() {
+            *slot = Some(threshold(one).at_element("thresholds", index, "")?);
         }
     }
     thresholds.default = default.unwrap_or_default();
@@ -59,7 +59,7 @@ pub(super) fn thresholds(message: &proto::CircuitBreakers) -> ParseResult<Thresh
 
 fn threshold(message: &Proto) -> ParseResult<Threshold> {
     let default = Threshold::default();
-    let or = |given: Option<&UInt32Value>, default| number(given).unwrap_or(default);
+    let or = |configured: Option<&UInt32Value>, default| number(configured).unwrap_or(default);
     let retry_budget = message
         .retry_budget
         .as_ref()
@@ -99,17 +99,17 @@ pub(super) fn outlier(message: &proto::OutlierDetection) -> ParseResult<OutlierD
         "detect_degraded_hosts",
     )?;
     let default = OutlierDetection::default();
-    let count = |given: Option<&UInt32Value>, default| number(given).unwrap_or(default);
-    let longer = |field: &str, given: Option<&google::Duration>, default: Duration| {
-        positive(field, given).map(|given| given.unwrap_or(default))
+    let count = |configured: Option<&UInt32Value>, default| number(configured).unwrap_or(default);
+    let positive_or = |field: &str, configured: Option<&google::Duration>, default: Duration| {
+        positive(field, configured).map(|configured| configured.unwrap_or(default))
     };
-    let base_ejection_time = longer(
+    let base_ejection_time = positive_or(
         "base_ejection_time",
         message.base_ejection_time.as_ref(),
         default.base_ejection_time,
     )?;
     // If unset, `max_ejection_time` is the larger of Envoy's default and `base_ejection_time`.
-    let max_ejection_time = longer(
+    let max_ejection_time = positive_or(
         "max_ejection_time",
         message.max_ejection_time.as_ref(),
         default.max_ejection_time.max(base_ejection_time),
@@ -146,7 +146,7 @@ pub(super) fn outlier(message: &proto::OutlierDetection) -> ParseResult<OutlierD
             message.enforcing_consecutive_local_origin_failure.as_ref(),
             default.enforcing_consecutive_local_origin_failure,
         )?,
-        interval: longer("interval", message.interval.as_ref(), default.interval)?,
+        interval: positive_or("interval", message.interval.as_ref(), default.interval)?,
         base_ejection_time,
         max_ejection_time,
         max_ejection_time_jitter: duration_or(

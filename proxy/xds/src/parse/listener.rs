@@ -9,7 +9,7 @@ use trireme_proxy_core::config::{
     WeightedCluster,
 };
 
-use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{
     cidr, duration, flag, labels, number, origin, port, positive, socket_address, texts,
 };
@@ -54,7 +54,7 @@ pub(super) fn listener(message: &proto::Listener) -> ParseResult<Listener> {
     let address = match &message.address {
         Some(address) => socket_address(address).at("address")?,
         None if is_api_listener => NO_ADDRESS,
-        None => return Err(invalid_field("address", "must be given")),
+        None => return Err(invalid_field("address", "is required")),
     };
     let additional = each(
         "additional_addresses",
@@ -63,7 +63,7 @@ pub(super) fn listener(message: &proto::Listener) -> ParseResult<Listener> {
             unsupported(one.socket_options.is_some(), "socket_options")?;
             match &one.address {
                 Some(address) => socket_address(address).at("address"),
-                None => Err(invalid_field("address", "must be given")),
+                None => Err(invalid_field("address", "is required")),
             }
         },
     )?;
@@ -175,7 +175,7 @@ fn listener_filter(
 ) -> ParseResult<()> {
     use proto::listener_filter::ConfigType;
     let Some(ConfigType::TypedConfig(any)) = &message.config_type else {
-        return Err(invalid_field("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "is required"));
     };
     let disabled = message.filter_disabled.as_ref().map(ports).transpose();
     let disabled = disabled.at("filter_disabled")?;
@@ -302,8 +302,8 @@ fn chain_match(message: &proto::FilterChainMatch) -> ParseResult<FilterChainMatc
     unsupported(!message.address_suffix.is_empty(), "address_suffix")?;
     unsupported(message.suffix_len.is_some(), "suffix_len")?;
     for name in &message.server_names {
-        let star = name.strip_prefix("*.").unwrap_or(name);
-        if star.contains('*') && name != "*" {
+        let without_wildcard = name.strip_prefix("*.").unwrap_or(name);
+        if without_wildcard.contains('*') && name != "*" {
             return Err(invalid_field(
                 "server_names",
                 format!(
@@ -354,7 +354,7 @@ fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, 
     let (mut access, mut last) = (Vec::new(), Filter::Close);
     for (index, message) in messages.iter().enumerate() {
         let Some(ConfigType::TypedConfig(any)) = &message.config_type else {
-            return Err(invalid_field("typed_config", "must be given")).at_element(
+            return Err(invalid_field("typed_config", "is required")).at_element(
                 "filters",
                 index,
                 &message.name,
@@ -370,12 +370,12 @@ fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, 
                 &message.name,
             );
         }
-        if let Some(guards) =
-            guards(any)
+        if let Some(parsed_filters) =
+            authz_filters(any)
                 .at("typed_config")
                 .at_element("filters", index, &message.name)?
         {
-            access.extend(guards);
+            access.extend(parsed_filters);
             continue;
         }
         last = filter(any).at_element("filters", index, &message.name)?;
@@ -384,7 +384,7 @@ fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, 
 }
 
 /// Parses a network RBAC or `ext_authz` filter. Returns `None` for other filter types.
-fn guards(any: &Any) -> ParseResult<Option<Vec<NetworkAuthzFilter>>> {
+fn authz_filters(any: &Any) -> ParseResult<Option<Vec<NetworkAuthzFilter>>> {
     if any.type_url == type_url::<ExtAuthz>() {
         let authorizer = ext_authz::network_filter(&unpack(any)?)?;
         return Ok(Some(vec![NetworkAuthzFilter::Authorizer(Arc::new(
@@ -398,7 +398,7 @@ fn guards(any: &Any) -> ParseResult<Option<Vec<NetworkAuthzFilter>>> {
     unsupported(filter.matcher.is_some(), "matcher")?;
     unsupported(filter.shadow_matcher.is_some(), "shadow_matcher")?;
     unsupported(filter.delay_deny.is_some(), "delay_deny")?;
-    rbac_rules::guards(
+    rbac_rules::parse_filters(
         filter.rules.as_ref(),
         filter.shadow_rules.as_ref(),
         &filter.shadow_rules_stat_prefix,
@@ -484,7 +484,7 @@ fn tcp_proxy(message: &tcp::TcpProxy) -> ParseResult<TcpProxy> {
                 weighted_cluster,
             )?;
         }
-        _ => return Err(invalid_field("cluster", "must be given")),
+        _ => return Err(invalid_field("cluster", "is required")),
     }
     let max_connect_attempts = number(message.max_connect_attempts.as_ref()).unwrap_or(1);
     if max_connect_attempts == 0 {

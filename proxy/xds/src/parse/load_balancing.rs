@@ -9,7 +9,7 @@ use trireme_proxy_core::config::{
 };
 
 use super::cluster::original_dst;
-use super::error::{At, ParseResult, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, invalid_field, reason, unsupported};
 use super::value::{flag, number, percent, positive, struct_labels};
 use crate::pb::envoy::config::cluster::v3 as proto;
 use crate::pb::envoy::config::cluster::v3::cluster as of;
@@ -76,7 +76,7 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Pars
         }),
         Ok(of::LbPolicy::ClusterProvided) => LbPolicy::ClusterProvided,
         Ok(of::LbPolicy::LoadBalancingPolicyConfig) => {
-            return Err(invalid_field("load_balancing_policy", "must be given"));
+            return Err(invalid_field("load_balancing_policy", "is required"));
         }
         Err(_) => {
             return Err(invalid_field(
@@ -246,9 +246,12 @@ fn common_lb(config: &of::CommonLbConfig) -> ParseResult<CommonLb> {
     if let Some(set) = &config.override_host_status {
         use core::HealthStatus;
         // Only the default statuses, unknown and healthy, are supported. Others are used for stateful sessions.
-        let usual = [HealthStatus::Unknown as i32, HealthStatus::Healthy as i32];
-        let more = set.statuses.iter().any(|status| !usual.contains(status));
-        unsupported(more, "override_host_status")?;
+        let default_statuses = [HealthStatus::Unknown as i32, HealthStatus::Healthy as i32];
+        let has_other_statuses = set
+            .statuses
+            .iter()
+            .any(|status| !default_statuses.contains(status));
+        unsupported(has_other_statuses, "override_host_status")?;
     }
     Ok(out)
 }
@@ -385,7 +388,7 @@ fn one_extension(any: &Any, cluster: &mut Cluster) -> ParseResult<bool> {
     } else if url == type_url::<policies::wrr_locality::v3::WrrLocality>() {
         let config: policies::wrr_locality::v3::WrrLocality = unpack(any)?;
         let Some(inner) = &config.endpoint_picking_policy else {
-            return Err(invalid_field("endpoint_picking_policy", "must be given"));
+            return Err(invalid_field("endpoint_picking_policy", "is required"));
         };
         extension(inner, cluster).at("endpoint_picking_policy")?;
         cluster.common_lb.locality = LocalityLb::Weighted;

@@ -6,7 +6,7 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::metadata::{MetadataMatcher, ValueMatch};
 
-use super::error::{At, ParseResult, each, invalid_field, reason};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason};
 use crate::pb::envoy::config::route::v3 as route;
 use crate::pb::envoy::r#type::matcher::v3 as proto;
 
@@ -19,7 +19,7 @@ pub(super) fn regex(matcher: &proto::RegexMatcher) -> ParseResult<Regex> {
 
 pub(super) fn regex_rewrite(rewrite: &proto::RegexMatchAndSubstitute) -> ParseResult<RegexRewrite> {
     let Some(pattern) = &rewrite.pattern else {
-        return Err(invalid_field("pattern", "must be given"));
+        return Err(invalid_field("pattern", "is required"));
     };
     let pattern = regex(pattern).at("pattern")?;
     check_substitution(&pattern, &rewrite.substitution).at("substitution")?;
@@ -65,8 +65,8 @@ fn groups(source: &str) -> usize {
             b']' => in_class = false,
             b'(' if !in_class => {
                 let rest = &bytes[index + 1..];
-                let named = rest.starts_with(b"?P<") || rest.starts_with(b"?<");
-                if !rest.starts_with(b"?") || named {
+                let is_named = rest.starts_with(b"?P<") || rest.starts_with(b"?<");
+                if !rest.starts_with(b"?") || is_named {
                     count += 1;
                 }
             }
@@ -176,11 +176,11 @@ pub(super) fn metadata(matcher: &proto::MetadataMatcher) -> ParseResult<Metadata
         filter: matcher.filter.as_str().into(),
         path: each("path", &matcher.path, |step| match &step.segment {
             Some(Segment::Key(key)) => Ok(key.as_str().into()),
-            None => Err(invalid_field("key", "must be given")),
+            None => Err(invalid_field("key", "is required")),
         })?,
         value: match &matcher.value {
-            Some(wanted) => value(wanted).at("value")?,
-            None => return Err(invalid_field("value", "must be given")),
+            Some(expected) => value(expected).at("value")?,
+            None => return Err(invalid_field("value", "is required")),
         },
         invert: matcher.invert,
     })
@@ -192,12 +192,14 @@ fn value(matcher: &proto::ValueMatcher) -> ParseResult<ValueMatch> {
     let missing = || reason("must specify a match pattern");
     Ok(match matcher.match_pattern.as_ref().ok_or_else(missing)? {
         MatchPattern::NullMatch(_) => ValueMatch::Null,
-        MatchPattern::BoolMatch(wanted) => ValueMatch::Bool(*wanted),
+        MatchPattern::BoolMatch(expected) => ValueMatch::Bool(*expected),
         MatchPattern::PresentMatch(present) => ValueMatch::Present(*present),
-        MatchPattern::StringMatch(wanted) => ValueMatch::String(string(wanted).at("string_match")?),
+        MatchPattern::StringMatch(expected) => {
+            ValueMatch::String(string(expected).at("string_match")?)
+        }
         MatchPattern::DoubleMatch(number) => {
             match number.match_pattern.as_ref().ok_or_else(missing)? {
-                double_matcher::MatchPattern::Exact(wanted) => ValueMatch::Number(*wanted),
+                double_matcher::MatchPattern::Exact(expected) => ValueMatch::Number(*expected),
                 double_matcher::MatchPattern::Range(range) => {
                     ValueMatch::Range(range.start, range.end)
                 }
@@ -208,9 +210,9 @@ fn value(matcher: &proto::ValueMatcher) -> ParseResult<ValueMatch> {
                 list.match_pattern.as_ref().ok_or_else(missing)?;
             ValueMatch::Element(Box::new(value(element).at("list_match.one_of")?))
         }
-        MatchPattern::OrMatch(some) => ValueMatch::OneOf(each(
+        MatchPattern::OrMatch(alternatives) => ValueMatch::OneOf(each(
             "or_match.value_matchers",
-            &some.value_matchers,
+            &alternatives.value_matchers,
             value,
         )?),
     })

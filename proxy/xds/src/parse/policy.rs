@@ -8,7 +8,7 @@ use trireme_proxy_core::config::{
     RateLimitedBackOff, Redirect, ResetHeader, ResetHeaderFormat, RetryOn, RetryPolicy,
 };
 
-use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::matcher;
 use super::value::{
     duration, duration_or, header_name, inline, number, optional_header_name, port, positive,
@@ -54,7 +54,7 @@ pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
             "retry_back_off.base_interval",
             back_off.base_interval.as_ref(),
         )?
-        .ok_or_else(|| invalid_field("retry_back_off.base_interval", "must be given"))?
+        .ok_or_else(|| invalid_field("retry_back_off.base_interval", "is required"))?
         // Envoy uses whole milliseconds and rounds smaller values up to 1 ms.
         .max(Duration::from_millis(1)),
         None => BASE_INTERVAL,
@@ -132,7 +132,7 @@ fn priorities(message: &route::retry_policy::RetryPriority) -> ParseResult<u32> 
         ));
     }
     let Some(ConfigType::TypedConfig(any)) = &message.config_type else {
-        return Err(invalid_field("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "is required"));
     };
     let config: PreviousPrioritiesConfig = unpack(any).at("typed_config")?;
     match u32::try_from(config.update_frequency) {
@@ -178,13 +178,13 @@ pub(super) fn reject_hedging(message: Option<&route::HedgePolicy>) -> ParseResul
     let Some(policy) = message else {
         return Ok(());
     };
-    let idle = number(policy.initial_requests.as_ref()).unwrap_or(1) <= 1
+    let has_no_effect = number(policy.initial_requests.as_ref()).unwrap_or(1) <= 1
         && policy
             .additional_request_chance
             .as_ref()
             .is_none_or(|chance| chance.numerator == 0)
         && !policy.hedge_on_per_try_timeout;
-    unsupported(!idle, "hedge_policy")
+    unsupported(!has_no_effect, "hedge_policy")
 }
 
 pub(super) fn hash(message: &route::route_action::HashPolicy) -> ParseResult<HashPolicy> {
@@ -236,23 +236,23 @@ pub(super) fn hash(message: &route::route_action::HashPolicy) -> ParseResult<Has
 pub(super) fn path_rewrite(action: &route::RouteAction) -> ParseResult<Option<PathRewrite>> {
     unsupported(action.path_rewrite_policy.is_some(), "path_rewrite_policy")?;
     let rewrite = action.regex_rewrite.as_ref().map(matcher::regex_rewrite);
-    let mut given = Vec::new();
+    let mut configured = Vec::new();
     if let Some(rewrite) = rewrite.transpose().at("regex_rewrite")? {
-        given.push(PathRewrite::Regex(rewrite));
+        configured.push(PathRewrite::Regex(rewrite));
     }
     if let Some(prefix) = text(&action.prefix_rewrite) {
-        given.push(PathRewrite::Prefix(prefix));
+        configured.push(PathRewrite::Prefix(prefix));
     }
     if let Some(path) = text(&action.path_rewrite) {
-        given.push(full_path("path_rewrite", path)?);
+        configured.push(full_path("path_rewrite", path)?);
     }
-    if given.len() > 1 {
+    if configured.len() > 1 {
         return Err(invalid_field(
             "prefix_rewrite",
-            "only one of prefix_rewrite, regex_rewrite and path_rewrite may be given",
+            "only one of prefix_rewrite, regex_rewrite and path_rewrite may be set",
         ));
     }
-    Ok(given.pop())
+    Ok(configured.pop())
 }
 
 /// Parses `path_rewrite`, which is a format string in Envoy. Only literal paths without `%` operators are supported.
@@ -353,7 +353,7 @@ pub(super) fn redirect(message: &route::RedirectAction) -> ParseResult<Redirect>
     }
     let port = match message.port_redirect {
         0 => None,
-        given => Some(port(given).at("port_redirect")?),
+        configured => Some(port(configured).at("port_redirect")?),
     };
     Ok(Redirect {
         status,

@@ -2,7 +2,7 @@
 
 use trireme_proxy_core::config::{HttpProtocol, HttpProtocolOptions};
 
-use super::error::{At, ParseResult, invalid_field, unsupported};
+use super::error::{ErrorContext, ParseResult, invalid_field, unsupported};
 use super::http::{http2, preserves_case};
 use super::value::{duration, number, positive};
 use crate::pb::envoy::config::cluster::v3::Cluster;
@@ -48,8 +48,8 @@ pub(super) fn options(message: &Cluster) -> ParseResult<HttpProtocolOptions> {
 #[allow(deprecated)]
 fn legacy_fields(message: &Cluster, options: &mut HttpProtocolOptions) -> ParseResult<()> {
     use crate::pb::envoy::config::cluster::v3::cluster::ClusterProtocolSelection;
-    if let Some(given) = number(message.max_requests_per_connection.as_ref()) {
-        options.max_requests_per_connection = Some(given);
+    if let Some(configured) = number(message.max_requests_per_connection.as_ref()) {
+        options.max_requests_per_connection = Some(configured);
     }
     if let Some(common) = &message.common_http_protocol_options {
         self::common(common, options).at("common_http_protocol_options")?;
@@ -57,9 +57,9 @@ fn legacy_fields(message: &Cluster, options: &mut HttpProtocolOptions) -> ParseR
     if let Some(http1) = &message.http_protocol_options {
         options.preserve_header_case = preserves_case(http1).at("http_protocol_options")?;
     }
-    if let Some(given) = &message.http2_protocol_options {
+    if let Some(configured) = &message.http2_protocol_options {
         options.protocol = HttpProtocol::Http2;
-        options.http2 = http2("http2_protocol_options", Some(given))?;
+        options.http2 = http2("http2_protocol_options", Some(configured))?;
     }
     if message.protocol_selection == ClusterProtocolSelection::UseDownstreamProtocol as i32 {
         options.protocol = HttpProtocol::Downstream;
@@ -98,8 +98,8 @@ fn extension(
     if let Some(upstream) = &message.upstream_http_protocol_options {
         self::upstream(upstream, options).at("upstream_http_protocol_options")?;
     }
-    let mut both = |one: Option<&core::Http1ProtocolOptions>,
-                    two: Option<&core::Http2ProtocolOptions>|
+    let mut apply_options = |one: Option<&core::Http1ProtocolOptions>,
+                             two: Option<&core::Http2ProtocolOptions>|
      -> ParseResult<()> {
         if let Some(one) = one {
             options.preserve_header_case = preserves_case(one).at("http_protocol_options")?;
@@ -111,11 +111,11 @@ fn extension(
         Some(UpstreamProtocolOptions::ExplicitHttpConfig(explicit)) => {
             match &explicit.protocol_config {
                 Some(ProtocolConfig::HttpProtocolOptions(one)) => {
-                    both(Some(one), None).at("explicit_http_config")?;
+                    apply_options(Some(one), None).at("explicit_http_config")?;
                     options.protocol = HttpProtocol::Http1;
                 }
                 Some(ProtocolConfig::Http2ProtocolOptions(two)) => {
-                    both(None, Some(two)).at("explicit_http_config")?;
+                    apply_options(None, Some(two)).at("explicit_http_config")?;
                     options.protocol = HttpProtocol::Http2;
                 }
                 Some(ProtocolConfig::Http3ProtocolOptions(_)) => {
@@ -127,13 +127,13 @@ fn extension(
                 None => {
                     return Err(invalid_field(
                         "explicit_http_config",
-                        "must name a protocol",
+                        "must specify a protocol",
                     ));
                 }
             }
         }
         Some(UpstreamProtocolOptions::UseDownstreamProtocolConfig(config)) => {
-            both(
+            apply_options(
                 config.http_protocol_options.as_ref(),
                 config.http2_protocol_options.as_ref(),
             )
@@ -145,14 +145,14 @@ fn extension(
                 config.http3_protocol_options.is_some(),
                 "auto_config.http3_protocol_options",
             )?;
-            both(
+            apply_options(
                 config.http_protocol_options.as_ref(),
                 config.http2_protocol_options.as_ref(),
             )
             .at("auto_config")?;
             options.protocol = HttpProtocol::Alpn;
         }
-        None => return Err(invalid_field("upstream_protocol_options", "must be given")),
+        None => return Err(invalid_field("upstream_protocol_options", "is required")),
     }
     Ok(())
 }
@@ -172,9 +172,9 @@ fn common(
     )?;
     options.max_stream_duration =
         duration("max_stream_duration", message.max_stream_duration.as_ref())?
-            .filter(|longest| !longest.is_zero());
-    if let Some(given) = number(message.max_requests_per_connection.as_ref()) {
-        options.max_requests_per_connection = Some(given);
+            .filter(|max_duration| !max_duration.is_zero());
+    if let Some(configured) = number(message.max_requests_per_connection.as_ref()) {
+        options.max_requests_per_connection = Some(configured);
     }
     options.max_response_headers_count = number(message.max_headers_count.as_ref());
     Ok(())

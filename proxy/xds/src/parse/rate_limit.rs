@@ -6,7 +6,7 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::ratelimit::LimitState;
 
-use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{duration_or, flag, number, optional_runtime_fraction, positive};
 use super::{header, matcher};
 use crate::pb::envoy::config::core::v3::grpc_service::TargetSpecifier;
@@ -25,7 +25,7 @@ const MAX_STAGE: u32 = 10;
 
 fn bucket(message: &proto::TokenBucket) -> ParseResult<TokenBucket> {
     let fill_interval = positive("fill_interval", message.fill_interval.as_ref())?
-        .ok_or_else(|| invalid_field("fill_interval", "must be given"))?;
+        .ok_or_else(|| invalid_field("fill_interval", "is required"))?;
     if fill_interval < MIN_FILL_INTERVAL {
         return Err(invalid_field("fill_interval", "must be at least 50ms"));
     }
@@ -74,10 +74,10 @@ pub(super) fn local(message: &local_proto::LocalRateLimit) -> ParseResult<LocalR
             || message.vh_rate_limits == common::VhRateLimitsOptions::Ignore as i32,
         "vh_rate_limits",
     )?;
-    let bucket_of = message.token_bucket.as_ref().map(bucket).transpose();
+    let default_bucket = message.token_bucket.as_ref().map(bucket).transpose();
     Ok(LocalRateLimit {
         stat_prefix: message.stat_prefix.as_str().into(),
-        bucket: bucket_of.at("token_bucket")?,
+        bucket: default_bucket.at("token_bucket")?,
         enabled: optional_runtime_fraction("filter_enabled", message.filter_enabled.as_ref())?
             .unwrap_or(Fraction::NONE),
         enforced: optional_runtime_fraction("filter_enforced", message.filter_enforced.as_ref())?
@@ -113,7 +113,7 @@ fn descriptor(message: &common::LocalRateLimitDescriptor) -> ParseResult<Descrip
     });
     let bucket = match &message.token_bucket {
         Some(message) => bucket(message).at("token_bucket")?,
-        None => return Err(invalid_field("token_bucket", "must be given")),
+        None => return Err(invalid_field("token_bucket", "is required")),
     };
     Ok(Descriptor {
         entries: entries.collect(),
@@ -206,12 +206,14 @@ fn action(message: &route::Action) -> ParseResult<DescriptorAction> {
         }),
         Some(ActionSpecifier::RemoteAddress(_)) => Ok(DescriptorAction::RemoteAddress),
         Some(ActionSpecifier::MaskedRemoteAddress(action)) => {
-            let bits = |given, max: u8| match number(given) {
+            let bits = |configured, max: u8| match number(configured) {
                 None => Ok(max),
                 Some(bits) => u8::try_from(bits)
                     .ok()
                     .filter(|bits| *bits <= max)
-                    .ok_or_else(|| reason(format!("{bits} bits must be at most {max}"))),
+                    .ok_or_else(|| {
+                        reason(format!("the prefix length {bits} must be at most {max}"))
+                    }),
             };
             Ok(DescriptorAction::MaskedRemoteAddress {
                 v4_bits: bits(action.v4_prefix_mask_len.as_ref(), 32)?,

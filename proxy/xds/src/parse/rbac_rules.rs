@@ -7,7 +7,7 @@ use trireme_proxy_core::config::{
     ShadowRules,
 };
 
-use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::cidr;
 use super::{matcher, route};
 use crate::pb::envoy::config::rbac::v3 as proto;
@@ -17,7 +17,7 @@ use crate::pb::envoy::r#type::matcher::v3::{PathMatcher, path_matcher};
 const PORT_LIMIT: u32 = 1 << 16;
 
 /// Parses an RBAC filter into its shadow rules, followed by its enforced rules.
-pub(super) fn guards(
+pub(super) fn parse_filters(
     enforced: Option<&proto::Rbac>,
     shadow: Option<&proto::Rbac>,
     prefix: &str,
@@ -72,8 +72,8 @@ fn policy(name: &str, message: &proto::Policy) -> ParseResult<AccessPolicy> {
     })
 }
 
-fn any(given: bool) -> ParseResult<AccessMatch> {
-    match given {
+fn any(value: bool) -> ParseResult<AccessMatch> {
+    match value {
         true => Ok(AccessMatch::Any),
         false => Err(invalid_field("any", "must be true")),
     }
@@ -84,7 +84,7 @@ fn path(message: &PathMatcher) -> ParseResult<AccessMatch> {
         Some(path_matcher::Rule::Path(path)) => {
             Ok(AccessMatch::Path(matcher::string(path).at("path")?))
         }
-        None => Err(invalid_field("path", "must be given")),
+        None => Err(invalid_field("path", "is required")),
     }
 }
 
@@ -140,8 +140,8 @@ fn permission(message: &proto::Permission) -> ParseResult<AccessMatch> {
             AccessMatch::ServerName(matcher::string(name).at("requested_server_name")?)
         }
         #[allow(deprecated)]
-        Some(Rule::Metadata(wanted)) => {
-            AccessMatch::Metadata(matcher::metadata(wanted).at("metadata")?)
+        Some(Rule::Metadata(expected)) => {
+            AccessMatch::Metadata(matcher::metadata(expected).at("metadata")?)
         }
         Some(Rule::SourcedMetadata(_) | Rule::Matcher(_)) => {
             return Err(reason(
@@ -165,7 +165,7 @@ fn principal(message: &proto::Principal) -> ParseResult<AccessMatch> {
         Some(Identifier::AndIds(set)) => AccessMatch::All(all("and_ids", set)?),
         Some(Identifier::OrIds(set)) => AccessMatch::OneOf(all("or_ids", set)?),
         Some(Identifier::NotId(id)) => AccessMatch::Not(Box::new(principal(id).at("not_id")?)),
-        Some(Identifier::Any(given)) => any(*given)?,
+        Some(Identifier::Any(value)) => any(*value)?,
         Some(Identifier::Authenticated(authenticated)) => {
             let name = authenticated.principal_name.as_ref().map(matcher::string);
             AccessMatch::Authenticated(name.transpose().at("authenticated.principal_name")?)
@@ -182,8 +182,8 @@ fn principal(message: &proto::Principal) -> ParseResult<AccessMatch> {
             AccessMatch::Header(matcher::header(header).at("header")?)
         }
         Some(Identifier::UrlPath(message)) => path(message).at("url_path")?,
-        Some(Identifier::Metadata(wanted)) => {
-            AccessMatch::Metadata(matcher::metadata(wanted).at("metadata")?)
+        Some(Identifier::Metadata(expected)) => {
+            AccessMatch::Metadata(matcher::metadata(expected).at("metadata")?)
         }
         Some(
             Identifier::SourcedMetadata(_) | Identifier::FilterState(_) | Identifier::Custom(_),

@@ -8,7 +8,7 @@ use trireme_proxy_core::config::{
     WeightedCluster, WeightedClusters,
 };
 
-use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{
     duration, flag, header_names, labels, number, optional_header_name, optional_runtime_fraction,
     origin, text, texts,
@@ -169,8 +169,8 @@ fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> ParseResult<Vi
 /// Validates a domain. A wildcard must be the whole domain, a prefix (`*.example.com`) or a suffix (`www.example.*`).
 fn check_domain(domain: &str) -> ParseResult<()> {
     let stars = domain.matches('*').count();
-    let placed = domain.starts_with('*') || domain.ends_with('*');
-    if domain.is_empty() || stars > 1 || stars == 1 && !placed {
+    let is_at_edge = domain.starts_with('*') || domain.ends_with('*');
+    if domain.is_empty() || stars > 1 || stars == 1 && !is_at_edge {
         return Err(reason(format!(
             "{domain:?} must be a name, *, *.suffix or prefix.*"
         )));
@@ -182,7 +182,7 @@ fn route(message: &proto::Route, limits: &Limits) -> ParseResult<Route> {
     use proto::route::Action;
     unsupported(!message.route_specifiers.is_empty(), "route_specifiers")?;
     let Some(matched) = &message.r#match else {
-        return Err(invalid_field("match", "must be given"));
+        return Err(invalid_field("match", "is required"));
     };
     let action = match &message.action {
         Some(Action::Route(action)) => RouteAction::Forward(Box::new(forward(action).at("route")?)),
@@ -278,7 +278,7 @@ pub(super) fn route_match(message: &proto::RouteMatch) -> ParseResult<RouteMatch
 
 pub(super) fn template(any: Option<&google::Any>) -> ParseResult<PathMatch> {
     let Some(any) = any else {
-        return Err(invalid_field("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "is required"));
     };
     let config: UriTemplateMatchConfig = unpack(any).at("typed_config")?;
     let expression = template_expression(&config.path_template).at("typed_config.path_template")?;
@@ -300,7 +300,7 @@ fn template_expression(template: &str) -> ParseResult<String> {
         expression.push('/');
         let end = segment_end(rest);
         let segment = &rest[..end];
-        let (pattern, named) = match segment.strip_prefix('{') {
+        let (pattern, is_named) = match segment.strip_prefix('{') {
             Some(inner) => {
                 let inner = inner
                     .strip_suffix('}')
@@ -329,7 +329,7 @@ fn template_expression(template: &str) -> ParseResult<String> {
                 }
             }
         }
-        if !named && segment.is_empty() && end == rest.len() {
+        if !is_named && segment.is_empty() && end == rest.len() {
             break;
         }
         match rest.get(end + 1..) {

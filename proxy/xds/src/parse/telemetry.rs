@@ -9,8 +9,10 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::format::Format;
 
-use super::error::{At, ParseResult, each, invalid_field, reason, reject_any_set, unsupported};
-use super::ext_authz::{grpc_callee, header, http_callee};
+use super::error::{
+    ErrorContext, ParseResult, each, invalid_field, reason, reject_any_set, unsupported,
+};
+use super::ext_authz::{grpc_service_config, header, http_service_config};
 use super::value::{flag, number, percent, text, texts};
 use crate::pb::envoy::config::core::v3::Metadata;
 use crate::pb::envoy::config::trace::v3 as trace;
@@ -50,8 +52,8 @@ const ATTRIBUTES: &[(&str, &str)] = &[
     ("xds.route_name", "%ROUTE_NAME%"),
 ];
 
-fn share(field: &str, given: Option<&Percent>) -> ParseResult<Fraction> {
-    let percent = percent(field, given)?.unwrap_or(100.0);
+fn share(field: &str, configured: Option<&Percent>) -> ParseResult<Fraction> {
+    let percent = percent(field, configured)?.unwrap_or(100.0);
     Ok(Fraction {
         numerator: (percent * 10_000.0).round() as u32,
         denominator: 1_000_000,
@@ -87,7 +89,7 @@ pub(super) fn tracing(message: &manager::Tracing) -> ParseResult<Tracing> {
 
 fn collector(provider: &trace::tracing::Http) -> ParseResult<Collector> {
     let Some(trace::tracing::http::ConfigType::TypedConfig(any)) = &provider.config_type else {
-        return Err(reason("must be given"));
+        return Err(reason("is required"));
     };
     let message: trace::OpenTelemetryConfig = unpack(any)?;
     reject_any_set(&[
@@ -95,28 +97,29 @@ fn collector(provider: &trace::tracing::Http) -> ParseResult<Collector> {
         (!message.resource_detectors.is_empty(), "resource_detectors"),
         (message.sampler.is_some(), "sampler"),
     ])?;
-    let (callee, http_path) = match (&message.grpc_service, &message.http_service) {
+    let (external_service, http_path) = match (&message.grpc_service, &message.http_service) {
         (Some(service), None) => (
-            grpc_callee(service, EXPORT_TIMEOUT).at("grpc_service")?,
+            grpc_service_config(service, EXPORT_TIMEOUT).at("grpc_service")?,
             None,
         ),
         (None, Some(service)) => {
-            let (mut callee, path) = http_callee(service.http_uri.as_ref(), EXPORT_TIMEOUT)
-                .at("http_service.http_uri")?;
+            let (mut external_service, path) =
+                http_service_config(service.http_uri.as_ref(), EXPORT_TIMEOUT)
+                    .at("http_service.http_uri")?;
             let headers = service
                 .request_headers_to_add
                 .iter()
                 .filter_map(|it| it.header.as_ref());
-            callee.headers = headers
+            external_service.headers = headers
                 .map(header)
                 .collect::<ParseResult<Vec<_>>>()
                 .at("http_service.request_headers_to_add")?;
-            (callee, text(path))
+            (external_service, text(path))
         }
         _ => return Err(reason("must have either grpc_service or http_service")),
     };
     Ok(Collector {
-        callee,
+        service: external_service,
         http_path,
         service_name: text(&message.service_name),
     })

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use trireme_proxy_core::config::{DownstreamTls, SecretSource, UpstreamTls, ValidationContext};
 
-use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
+use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::matcher;
 use super::value::{data_source, flag, text, texts};
 use crate::pb::envoy::config::core::v3 as core;
@@ -79,13 +79,13 @@ fn certificate(message: &proto::TlsCertificate) -> ParseResult<(SecretSource, Se
     )?;
     unsupported(message.password.is_some(), "password")?;
     unsupported(message.tls_params.is_some(), "tls_params")?;
-    let of = |field: &str, source: Option<&core::DataSource>| match source {
+    let required_source = |field: &str, source: Option<&core::DataSource>| match source {
         Some(source) => data_source(source).at(field),
-        None => Err(invalid_field(field, "must be given")),
+        None => Err(invalid_field(field, "is required")),
     };
     Ok((
-        of("certificate_chain", message.certificate_chain.as_ref())?,
-        of("private_key", message.private_key.as_ref())?,
+        required_source("certificate_chain", message.certificate_chain.as_ref())?,
+        required_source("private_key", message.private_key.as_ref())?,
     ))
 }
 
@@ -125,7 +125,7 @@ fn validation(message: &proto::CertificateValidationContext) -> ParseResult<Vali
             unsupported(one.san_type == SanType::OtherName as i32, "san_type")?;
             match &one.matcher {
                 Some(one) => matcher::string(one).at("matcher"),
-                None => Err(invalid_field("matcher", "must be given")),
+                None => Err(invalid_field("matcher", "is required")),
             }
         },
     )?;
@@ -175,22 +175,22 @@ fn common(message: Option<&proto::CommonTlsContext>) -> ParseResult<Common> {
     unsupported(message.key_log.is_some(), "key_log")?;
     common.certificates = each("tls_certificates", &message.tls_certificates, certificate)?;
     for config in &message.tls_certificate_sds_secret_configs {
-        let name = named(config).at("tls_certificate_sds_secret_configs")?;
+        let name = sds_source(config).at("tls_certificate_sds_secret_configs")?;
         common.certificates.push((name.clone(), name));
     }
     common.validation = validation_of(message)?;
     common.alpn = texts(&message.alpn_protocols);
     if let Some(parameters) = &message.tls_params {
-        let within = "tls_params";
+        let field = "tls_params";
         unsupported(
             !parameters.compliance_policies.is_empty(),
             "compliance_policies",
         )
-        .at(within)?;
+        .at(field)?;
         let lowest = parameters.tls_minimum_protocol_version;
-        common.min_version = version("tls_minimum_protocol_version", lowest).at(within)?;
+        common.min_version = version("tls_minimum_protocol_version", lowest).at(field)?;
         let highest = parameters.tls_maximum_protocol_version;
-        common.max_version = version("tls_maximum_protocol_version", highest).at(within)?;
+        common.max_version = version("tls_maximum_protocol_version", highest).at(field)?;
         common.cipher_suites = texts(&parameters.cipher_suites);
     }
     Ok(common)
@@ -209,7 +209,7 @@ fn version(field: &str, version: i32) -> ParseResult<Option<u8>> {
     }
 }
 
-fn named(config: &proto::SdsSecretConfig) -> ParseResult<SecretSource> {
+fn sds_source(config: &proto::SdsSecretConfig) -> ParseResult<SecretSource> {
     if config.name.is_empty() {
         return Err(invalid_field("name", "must not be empty"));
     }
@@ -226,23 +226,23 @@ fn validation_of(message: &proto::CommonTlsContext) -> ParseResult<Option<Valida
         }
         Some(ValidationContextType::ValidationContextSdsSecretConfig(config)) => {
             Ok(Some(ValidationContext {
-                trusted_ca: Some(named(config).at("validation_context_sds_secret_config")?),
+                trusted_ca: Some(sds_source(config).at("validation_context_sds_secret_config")?),
                 ..ValidationContext::default()
             }))
         }
         Some(ValidationContextType::CombinedValidationContext(combined)) => {
-            let within = "combined_validation_context";
+            let field = "combined_validation_context";
             let default = combined.default_validation_context.as_ref().map(validation);
             let mut context = default
                 .transpose()
                 .at("default_validation_context")
-                .at(within)?
+                .at(field)?
                 .unwrap_or_default();
             if let Some(config) = &combined.validation_context_sds_secret_config {
                 context.trusted_ca = Some(
-                    named(config)
+                    sds_source(config)
                         .at("validation_context_sds_secret_config")
-                        .at(within)?,
+                        .at(field)?,
                 );
             }
             Ok(Some(context))
@@ -258,7 +258,7 @@ fn validation_of(message: &proto::CommonTlsContext) -> ParseResult<Option<Valida
 pub(super) fn downstream(socket: &core::TransportSocket) -> ParseResult<Option<DownstreamTls>> {
     use core::transport_socket::ConfigType;
     let Some(ConfigType::TypedConfig(any)) = &socket.config_type else {
-        return Err(invalid_field("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "is required"));
     };
     if any.type_url == type_url::<RawBuffer>() {
         return Ok(None);
@@ -289,7 +289,7 @@ pub(super) fn downstream(socket: &core::TransportSocket) -> ParseResult<Option<D
 pub(super) fn upstream(socket: &core::TransportSocket) -> ParseResult<Option<UpstreamTls>> {
     use core::transport_socket::ConfigType;
     let Some(ConfigType::TypedConfig(any)) = &socket.config_type else {
-        return Err(invalid_field("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "is required"));
     };
     if any.type_url == type_url::<RawBuffer>() {
         return Ok(None);
@@ -298,9 +298,9 @@ pub(super) fn upstream(socket: &core::TransportSocket) -> ParseResult<Option<Ups
     let mut common = common(context.common_tls_context.as_ref())
         .at("common_tls_context")
         .at("typed_config")?;
-    let within = "typed_config.common_tls_context";
-    unsupported(!common.cipher_suites.is_empty(), "tls_params.cipher_suites").at(within)?;
-    unsupported(common.certificates.len() > 1, "tls_certificates").at(within)?;
+    let field = "typed_config.common_tls_context";
+    unsupported(!common.cipher_suites.is_empty(), "tls_params.cipher_suites").at(field)?;
+    unsupported(common.certificates.len() > 1, "tls_certificates").at(field)?;
     Ok(Some(UpstreamTls {
         sni: text(&context.sni),
         auto_sni: context.auto_host_sni,

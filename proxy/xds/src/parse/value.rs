@@ -7,7 +7,7 @@ use std::time::Duration;
 use ::http::{HeaderName, StatusCode};
 use trireme_proxy_core::config::{Cidr, Fraction, Origin, SecretSource};
 
-use super::error::{At, ParseResult, invalid_field, reason};
+use super::error::{ErrorContext, ParseResult, invalid_field, reason};
 use crate::metadata;
 use crate::pb::envoy::config::core::v3 as core;
 use crate::pb::envoy::r#type::v3 as proto;
@@ -112,7 +112,7 @@ pub(super) fn fraction(value: &proto::FractionalPercent) -> ParseResult<Fraction
 pub(super) fn runtime_fraction(value: &core::RuntimeFractionalPercent) -> ParseResult<Fraction> {
     match &value.default_value {
         Some(share) => fraction(share).at("default_value"),
-        None => Err(invalid_field("default_value", "must be given")),
+        None => Err(invalid_field("default_value", "is required")),
     }
 }
 
@@ -238,7 +238,7 @@ pub(super) fn data_source(source: &core::DataSource) -> ParseResult<SecretSource
             "environment_variable",
             "is not supported by this proxy",
         )),
-        None => Err(reason("must be given")),
+        None => Err(reason("is required")),
     }
 }
 

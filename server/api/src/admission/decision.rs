@@ -52,7 +52,8 @@ impl PluginInput {
     fn of(review: &Review<'_>, mutates: bool) -> PluginInput {
         let mut new = review.object.clone();
         if mutates && review.write.name_generated {
-            // As in Kubernetes, hide a generated name so that the decision does not depend on a name that may be taken.
+            // As in Kubernetes, hide a generated name from mutating plugins, so that their decision does not depend on
+            // a name that may turn out to be in use.
             meta::metadata_mut(&mut new).remove("name");
         }
         PluginInput {
@@ -91,7 +92,7 @@ struct Decision {
     input: PluginInput,
     /// The plugin's mutation, or its rejection.
     verdict: Result<Diff, Status>,
-    remarks: Feedback,
+    feedback: Feedback,
 }
 
 impl Decision {
@@ -104,7 +105,8 @@ impl Decision {
         let same_object =
             || Diff::between(self.input.full_object(), current.full_object()).is_empty();
         let same = match &self.verdict {
-            // The rejection may have been based on state that was already stale when the plugin was called.
+            // A rejection is only reused if the whole object is unchanged, because it may have been based on a stale
+            // object.
             Err(_) => same_object(),
             Ok(_) if self.plugin.decision_scope() == DecisionScope::Object => same_object(),
             Ok(mutation) => {
@@ -143,7 +145,7 @@ impl Decisions {
                 is_repeat: decision.is_some(),
             })));
         };
-        review.feedback.extend(decision.remarks.clone());
+        review.feedback.extend(decision.feedback.clone());
         let mutation = decision.verdict.as_ref().map_err(|status| {
             // Rejections also carry the warnings.
             let warnings = review.feedback.clone().into_warnings(review.write.target);
@@ -166,7 +168,7 @@ impl Decisions {
         } = call;
         let mut review = Review::new(write, input.old.as_ref(), input.new.clone());
         let verdict = plugin.admit(&mut review).await;
-        let (new, _, remarks) = review.into_parts();
+        let (new, _, feedback) = review.into_parts();
         let verdict = verdict
             .and_then(|()| match mutates && !input.new.is_null() {
                 true => mutation(&input.new, &new),
@@ -180,7 +182,7 @@ impl Decisions {
             mutates,
             input,
             verdict,
-            remarks,
+            feedback,
         });
     }
 }

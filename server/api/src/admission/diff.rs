@@ -79,12 +79,12 @@ fn compare(
     changes: &mut Vec<FieldChange>,
 ) {
     let empty = Map::new();
-    let inside = match (old, new) {
+    let maps = match (old, new) {
         (Some(Value::Object(old)), Some(Value::Object(new))) => Some((old, new)),
         (None, Some(Value::Object(new))) if !new.is_empty() => Some((&empty, new)),
         _ => None,
     };
-    let Some((old_map, new_map)) = inside else {
+    let Some((old_map, new_map)) = maps else {
         if old != new {
             changes.push(FieldChange {
                 path: path.clone(),

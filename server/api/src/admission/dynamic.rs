@@ -130,7 +130,7 @@ async fn run_step(
             let Some((subject, response)) = invoked else {
                 return Ok(false);
             };
-            review.feedback.extend(response.remarks);
+            review.feedback.extend(response.feedback);
             if let Some(object) = response.verdict? {
                 subject.write_back(review, object).await?;
             }
@@ -192,7 +192,7 @@ impl ExternalPlugin for ValidatingAdmission {
         for response in responses {
             verdict = verdict.and(match response {
                 Ok(Some((_, response))) => {
-                    review.feedback.extend(response.remarks);
+                    review.feedback.extend(response.feedback);
                     response.verdict.map(drop)
                 }
                 other => other.map(drop),

@@ -28,7 +28,7 @@ mod validation;
 
 use super::{BuiltinPlugin, dynamic};
 
-/// The mutating plugins. No plugin after them runs for a no-op request.
+/// The mutating plugins. If the request changes nothing after they have run, the validating plugins are skipped.
 pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     &namespace_lifecycle::NamespaceLifecycle,
     &crd::CrdLifecycle,

@@ -296,8 +296,8 @@ impl<'a> Review<'a> {
     /// Applies defaults and the fields that the server sets. Idempotent.
     fn prepare(&mut self) -> Result<(), Status> {
         let (kind, new) = (&self.write.kind, &mut self.object);
-        // System components must read back exactly what they wrote. For example, a ReplicaSet's template is compared
-        // with its Deployment's.
+        // Zero values are not normalized for system components, which must read back exactly what they wrote. For
+        // example, the Deployment controller compares a ReplicaSet's template with the Deployment's.
         if !self.write.identity.is_system_component()
             && (self.old.is_some() || self.write.target.subresource_name().is_empty())
         {
@@ -420,7 +420,7 @@ pub(super) fn seeded_rng(object: &Value) -> SmallRng {
 }
 
 fn keep_all_but_ephemeral(new: &mut Value, old: &Value) {
-    let wanted = new
+    let ephemeral_containers = new
         .get("spec")
         .and_then(|spec| spec.get("ephemeralContainers"))
         .cloned();
@@ -429,7 +429,7 @@ fn keep_all_but_ephemeral(new: &mut Value, old: &Value) {
     if !managers.is_null() {
         new["metadata"]["managedFields"] = managers;
     }
-    if let Some(containers) = wanted {
+    if let Some(containers) = ephemeral_containers {
         new["spec"]["ephemeralContainers"] = containers;
     }
 }

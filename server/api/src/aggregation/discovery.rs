@@ -12,8 +12,8 @@ use trireme_model::aggregation::documents::{RemoteGroupVersion, extract_openapi}
 
 use super::{Aggregation, Remote, fetch};
 
-/// How long a result is cached, including a failure. Discovery waits for an unresponsive server at most once in this
-/// period.
+/// How long a fetch result is cached, including a failure. Discovery requests therefore wait for an unresponsive
+/// extension API server at most once in this period.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Cached documents, keyed by APIService name and document. At most three entries per server.
@@ -33,12 +33,16 @@ const RESOURCES: &str = "resources";
 const OPENAPI_V2: &str = "/openapi/v2";
 const OPENAPI_V3: &str = "/openapi/v3";
 
-async fn cached_document(aggregator: &Aggregation, remote: &Remote, what: &'static str) -> Entry {
+async fn cached_document(
+    aggregator: &Aggregation,
+    remote: &Remote,
+    document_name: &'static str,
+) -> Entry {
     let entries = || {
         let cached = &aggregator.discovery_cache.0;
         cached.lock().unwrap_or_else(PoisonError::into_inner)
     };
-    let key = (remote.name.clone(), what);
+    let key = (remote.name.clone(), document_name);
     let previous = entries().get(&key).cloned();
     if let Some(previous) = &previous
         && previous.fetched_at.elapsed() < CACHE_TTL
@@ -46,7 +50,7 @@ async fn cached_document(aggregator: &Aggregation, remote: &Remote, what: &'stat
         return previous.clone();
     }
     let root = remote.root();
-    let path = match what {
+    let path = match document_name {
         RESOURCES => root.as_str(),
         path => path,
     };
@@ -59,7 +63,7 @@ async fn cached_document(aggregator: &Aggregation, remote: &Remote, what: &'stat
         read.map(Arc::new).map_err(|error| error.to_string())
     });
     if let Err(error) = &result {
-        tracing::debug!(name = remote.name, what, %error, "failed to fetch a document from an extension API server");
+        tracing::debug!(name = remote.name, document_name, %error, "failed to fetch a document from an extension API server");
     }
     let entry = Entry {
         fetched_at: Instant::now(),
@@ -112,9 +116,9 @@ pub(crate) async fn add_v3(aggregator: &Aggregation, index: &mut Value) {
     for (remote, cached) in remotes.iter().zip(cached) {
         let path = remote.root();
         let path = path.trim_start_matches('/');
-        let own = cached.document.as_ref().map(|index| &index["paths"][path]);
-        if let Some(own) = own.filter(|own| own.is_object()) {
-            let url = own["serverRelativeURL"].as_str().unwrap_or_default();
+        let entry = cached.document.as_ref().map(|index| &index["paths"][path]);
+        if let Some(entry) = entry.filter(|entry| entry.is_object()) {
+            let url = entry["serverRelativeURL"].as_str().unwrap_or_default();
             index["paths"][path] = json!({"serverRelativeURL": url});
         }
     }
@@ -129,9 +133,9 @@ pub(crate) async fn openapi_v2_parts(aggregator: &Aggregation) -> Vec<Value> {
             .map(|it| cached_document(aggregator, it, OPENAPI_V2)),
     )
     .await;
-    let pieces = remotes.iter().zip(cached).filter_map(|(remote, cached)| {
+    let parts = remotes.iter().zip(cached).filter_map(|(remote, cached)| {
         let document = cached.document?;
         Some(extract_openapi(&document, &remote.group, &remote.version))
     });
-    pieces.collect()
+    parts.collect()
 }

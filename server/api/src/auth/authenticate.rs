@@ -118,7 +118,8 @@ pub struct MeshToken {
 }
 
 impl MeshToken {
-    /// Extracts the token from a request that authenticated as `identity` without a client certificate.
+    /// Extracts the token from a mesh xDS request that a service account authenticated with a bearer token. Returns
+    /// `None` for other requests, including impersonated ones.
     pub(crate) fn of<B>(
         authenticator: &Arc<Authenticator>,
         identity: &Identity,

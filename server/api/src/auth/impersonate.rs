@@ -114,13 +114,13 @@ impl Impersonation {
             mut groups,
             extra,
         } = self;
-        let named = Identity::new(user, [""; 0]);
+        let base = Identity::new(user, [""; 0]);
         if groups.is_empty()
-            && let Some((namespace, name)) = named.service_account()
+            && let Some((namespace, name)) = base.service_account()
         {
             groups = Identity::of_service_account(namespace, name, "").groups;
         }
-        let implicit_group = match named.user == ANONYMOUS {
+        let implicit_group = match base.user == ANONYMOUS {
             true => UNAUTHENTICATED,
             false => AUTHENTICATED,
         };
@@ -129,7 +129,7 @@ impl Impersonation {
             groups.push(implicit_group.to_owned());
         }
         Identity {
-            user: named.user,
+            user: base.user,
             uid,
             groups,
             extra,

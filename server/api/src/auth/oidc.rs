@@ -37,7 +37,7 @@ impl Issuers {
     /// Creates a configuration with no OIDC issuers and anonymous requests allowed on all paths.
     pub fn new(cluster_issuer: &str) -> Issuers {
         let initial = ActiveConfig {
-            anonymous: Anonymous::Everywhere,
+            anonymous: Anonymous::AllPaths,
             providers: Vec::new(),
         };
         Issuers {

@@ -42,8 +42,8 @@ const BOUND_KINDS: [(&str, &Kind); 3] = [("node", NODE), ("pod", POD), ("secret"
 
 impl BoundObject {
     fn claim(&self) -> &'static str {
-        let own = BOUND_KINDS.iter().find(|(_, kind)| **kind == *self.kind);
-        own.map_or("", |(claim, _)| claim)
+        let candidate = BOUND_KINDS.iter().find(|(_, kind)| **kind == *self.kind);
+        candidate.map_or("", |(claim, _)| claim)
     }
 }
 
@@ -128,16 +128,16 @@ impl TokenKey {
         }
         let claims = token.claims();
         let seconds = |field: &str| claims.get(field).and_then(Value::as_i64);
-        let in_time = seconds("exp")? > now.as_second()
+        let is_current = seconds("exp")? > now.as_second()
             && seconds("nbf").unwrap_or(0) <= now.as_second() + MAX_CLOCK_SKEW_SECONDS;
-        let ours = claims.get("iss")?.as_str()? == self.issuer
+        let matches_issuer_and_audience = claims.get("iss")?.as_str()? == self.issuer
             && claims
                 .get("aud")?
                 .as_array()?
                 .iter()
                 .filter_map(Value::as_str)
-                .any(|own| audiences.contains(&own));
-        if !in_time || !ours {
+                .any(|candidate| audiences.contains(&candidate));
+        if !is_current || !matches_issuer_and_audience {
             return None;
         }
         Some(Claims {
@@ -158,7 +158,7 @@ pub(crate) struct Claims {
 impl Claims {
     pub fn is_for(&self, audience: &str) -> bool {
         let all = self.audiences.as_array();
-        all.is_some_and(|all| all.iter().any(|own| own == audience))
+        all.is_some_and(|all| all.iter().any(|candidate| candidate == audience))
     }
 
     /// Returns the token's identity if its service account and bound object still exist on the local replica.

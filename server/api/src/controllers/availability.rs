@@ -63,22 +63,22 @@ pub(crate) async fn run(registry: &Arc<Registry>, client_ca: &str) {
 async fn sync(caller: &Caller<'_>, client_ca: &str) -> Result<bool, Status> {
     front_proxy::ensure(caller, client_ca).await?;
     let (registry, kinds) = (caller.registry, caller.registry.crds.kinds());
-    for wanted in aggregation::local(&kinds) {
-        ensure(caller, API_SERVICE, wanted).await?;
+    for desired in aggregation::local(&kinds) {
+        ensure(caller, API_SERVICE, desired).await?;
     }
     let (kvs, _) = registry.store.read_prefix(&API_SERVICE.prefix(None))?;
     let stored: Vec<Value> = kvs
         .iter()
         .map(|kv| Stored::new(kv).value())
         .collect::<Result<_, _>>()?;
-    let verdicts = join_all(
+    let conditions = join_all(
         stored
             .iter()
             .map(|it| check_availability(&registry.store, &registry.aggregation, it)),
     )
     .await;
     let mut all_available = true;
-    for (api_service, verdict) in stored.iter().zip(verdicts) {
+    for (api_service, condition) in stored.iter().zip(conditions) {
         let target = Target::object(API_SERVICE, "", meta::name(api_service));
         let written = if aggregation::is_orphaned(api_service, &kinds) {
             let options = DeleteOptions {
@@ -87,12 +87,12 @@ async fn sync(caller: &Caller<'_>, client_ca: &str) -> Result<bool, Status> {
             };
             delete(caller, &target, &options).await
         } else {
-            let verdict = verdict?;
-            all_available &= verdict.status == "True";
-            if verdict.is_reported(api_service) {
+            let condition = condition?;
+            all_available &= condition.status == "True";
+            if condition.is_reported(api_service) {
                 continue;
             }
-            update_condition(caller, target, api_service.clone(), &verdict).await
+            update_condition(caller, target, api_service.clone(), &condition).await
         };
         match written {
             Ok(_) => {}
@@ -116,10 +116,11 @@ async fn check_availability(
     let service = store.read_value(&SERVICE.key(namespace, name))?;
     let (kvs, _) = store.read_prefix(&ENDPOINT_SLICE.prefix(Some(namespace)))?;
     let slices = kvs.iter().filter_map(|kv| Stored::new(kv).value().ok());
-    let is_own = |slice: &Value| meta::label(slice, "kubernetes.io/service-name") == Some(name);
-    let slices: Vec<Value> = slices.filter(is_own).collect();
-    if let Some(verdict) = aggregation::check_service(api_service, service.as_ref(), &slices) {
-        return Ok(verdict);
+    let belongs_to_service =
+        |slice: &Value| meta::label(slice, "kubernetes.io/service-name") == Some(name);
+    let slices: Vec<Value> = slices.filter(belongs_to_service).collect();
+    if let Some(condition) = aggregation::check_service(api_service, service.as_ref(), &slices) {
+        return Ok(condition);
     }
     let response = fetch(aggregator, &remote, &remote.root()).await;
     Ok(AvailableCondition::from_discovery_check(
@@ -131,13 +132,13 @@ async fn update_condition(
     caller: &Caller<'_>,
     target: Target,
     mut object: Value,
-    verdict: &AvailableCondition,
+    condition: &AvailableCondition,
 ) -> Result<Outcome, Status> {
     let AvailableCondition {
         status,
         reason,
         message,
-    } = verdict;
+    } = condition;
     let now = clock::now();
     set_definition_condition(&mut object, AVAILABLE, status, reason, message, now);
     let request = UpdateRequest {

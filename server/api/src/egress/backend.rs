@@ -66,7 +66,7 @@ fn port_of(value: &Value, field: &str) -> Option<u16> {
     u16::try_from(value.get(field)?.as_u64()?).ok()
 }
 
-pub(crate) fn of_pod(address: &Address<'_>, pod: &Value) -> Result<Backend, Status> {
+pub(crate) fn for_pod(address: &Address<'_>, pod: &Value) -> Result<Backend, Status> {
     let name = address.name;
     let node = text(pod, &["spec", "nodeName"]);
     if node.is_empty() {
@@ -87,7 +87,7 @@ pub(crate) fn of_pod(address: &Address<'_>, pod: &Value) -> Result<Backend, Stat
 }
 
 /// Picks a random ready endpoint of the Service.
-pub(crate) fn of_service(
+pub(crate) fn for_service(
     address: &Address<'_>,
     service: &Value,
     slices: &[Value],
@@ -139,7 +139,7 @@ pub(crate) fn of_service(
 /// Rejects loopback, link-local, unspecified and multicast addresses, so that an EndpointSlice cannot be used to reach
 /// this server's host.
 pub(crate) fn check_host(address: &str) -> Result<(), Status> {
-    let own = match address.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
+    let is_forbidden = match address.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
         Ok(IpAddr::V4(ip)) => {
             ip.is_loopback() || ip.is_link_local() || ip.is_unspecified() || ip.is_multicast()
         }
@@ -151,7 +151,7 @@ pub(crate) fn check_host(address: &str) -> Result<(), Status> {
         }
         Err(_) => true,
     };
-    if own {
+    if is_forbidden {
         return Err(Status::bad_request("address not allowed"));
     }
     Ok(())
@@ -182,7 +182,7 @@ mod tests {
     fn pod_defaults_to_first_container_port() {
         let pod = json!({"spec": {"nodeName": "n1", "containers": [
             {"name": "a"}, {"name": "b", "ports": [{"containerPort": 8080}, {"containerPort": 9090}]}]}});
-        let port = |target: &str| match of_pod(&Address::parse(target).unwrap(), &pod) {
+        let port = |target: &str| match for_pod(&Address::parse(target).unwrap(), &pod) {
             Ok(Backend::Pod { port, .. }) => Ok(port),
             Ok(other) => panic!("{other:?}"),
             Err(status) => Err(status.code),
@@ -192,7 +192,7 @@ mod tests {
         assert_eq!(port("web:http"), Err(400));
         let waiting = json!({"spec": {"containers": []}});
         assert_eq!(
-            of_pod(&Address::parse("web").unwrap(), &waiting)
+            for_pod(&Address::parse("web").unwrap(), &waiting)
                 .unwrap_err()
                 .message,
             "pod web does not have a host assigned"
@@ -214,7 +214,7 @@ mod tests {
             json!({"metadata": {"labels": {"kubernetes.io/service-name": "s"}},
                 "ports": [{"name": "metrics", "port": 9090}], "endpoints": [{"addresses": ["192.0.2.1"]}]}),
         ];
-        let of = |target: &str| of_service(&Address::parse(target).unwrap(), &service, &slices);
+        let of = |target: &str| for_service(&Address::parse(target).unwrap(), &service, &slices);
         let pod = Backend::Pod {
             node: "n1".to_owned(),
             name: "s-1".to_owned(),
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn local_endpoint_addresses_are_rejected() {
-        for own in [
+        for is_forbidden in [
             "127.0.0.1",
             "169.254.0.9",
             "0.0.0.0",
@@ -247,7 +247,11 @@ mod tests {
             "fe80::1",
             "name",
         ] {
-            assert_eq!(check_host(own).unwrap_err().code, 400, "{own}");
+            assert_eq!(
+                check_host(is_forbidden).unwrap_err().code,
+                400,
+                "{is_forbidden}"
+            );
         }
         assert!(check_host("192.0.2.1").is_ok());
     }

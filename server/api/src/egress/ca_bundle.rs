@@ -85,7 +85,7 @@ impl ServerCertVerifier for BundleVerifier {
         let signed = self
             .webpki
             .verify_server_cert(first, others, name, ocsp, at);
-        if signed.is_ok() || !self.certificates.iter().any(|own| own == first) {
+        if signed.is_ok() || !self.certificates.iter().any(|trusted| trusted == first) {
             return signed;
         }
         verify_server_name(&ParsedCertificate::try_from(first)?, name)?;

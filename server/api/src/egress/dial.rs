@@ -6,7 +6,7 @@ use trireme_model::kinds::{ENDPOINT_SLICE, SERVICE};
 use trireme_model::status::Status;
 
 use super::Egress;
-use super::backend::{Address, Backend, check_host, of_service, unreachable_error};
+use super::backend::{Address, Backend, check_host, for_service, unreachable_error};
 use super::node_client::{self, DIAL_TIMEOUT, NodeClient};
 use crate::storage::store::Stored;
 
@@ -52,7 +52,7 @@ pub(crate) async fn dial(
         name,
         port: &port,
     };
-    match of_service(&address, &service, &slices)? {
+    match for_service(&address, &service, &slices)? {
         Backend::Pod { node, name, port } => {
             let agent = NodeClient::connect(egress, &node).await?;
             Ok(Box::new(agent.tunnel(namespace, &name, port).await?))

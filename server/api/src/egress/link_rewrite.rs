@@ -32,8 +32,8 @@ const RAW_TEXT_ELEMENTS: [&str; 4] = ["script", "style", "textarea", "title"];
 
 /// Returns the URL with `prefix` prepended, or `None` if it needs no rewriting.
 pub(crate) fn rewrite_url(address: &str, prefix: &str) -> Option<String> {
-    let own = address.starts_with('/') && !address.starts_with("//");
-    (own && !address.starts_with(prefix)).then(|| format!("{prefix}{address}"))
+    let is_root_relative = address.starts_with('/') && !address.starts_with("//");
+    (is_root_relative && !address.starts_with(prefix)).then(|| format!("{prefix}{address}"))
 }
 
 /// Prepends `prefix` to all root-relative URLs in a page. All other bytes are preserved.
@@ -64,15 +64,15 @@ pub(crate) fn rewrite(page: &[u8], prefix: &str) -> Vec<u8> {
     out
 }
 
-fn find(text: &[u8], wanted: &[u8]) -> Option<usize> {
-    text.windows(wanted.len()).position(|part| part == wanted)
+fn find(text: &[u8], needle: &[u8]) -> Option<usize> {
+    text.windows(needle.len()).position(|part| part == needle)
 }
 
 /// Returns the offset of the element's closing tag, or the length of `text` if there is none.
 fn closing_tag_offset(text: &[u8], element: &str) -> usize {
-    let wanted = format!("</{element}");
-    text.windows(wanted.len())
-        .position(|part| part.eq_ignore_ascii_case(wanted.as_bytes()))
+    let needle = format!("</{element}");
+    text.windows(needle.len())
+        .position(|part| part.eq_ignore_ascii_case(needle.as_bytes()))
         .unwrap_or(text.len())
 }
 
@@ -87,7 +87,7 @@ fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
     let lower = |part: &[u8]| String::from_utf8_lossy(part).to_ascii_lowercase();
     let mut at = word(1, b"/>");
     let element = lower(&text[1..at]);
-    let wanted = URL_ATTRIBUTES
+    let needle = URL_ATTRIBUTES
         .binary_search_by(|(name, _)| (*name).cmp(&element))
         .map_or(&[][..], |index| URL_ATTRIBUTES[index].1);
     out.extend_from_slice(&text[..at]);
@@ -128,7 +128,7 @@ fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
         let address = &text[value..end];
         let to = std::str::from_utf8(address)
             .ok()
-            .filter(|_| wanted.contains(&name.as_str()))
+            .filter(|_| needle.contains(&name.as_str()))
             .and_then(|address| rewrite_url(address, prefix));
         out.extend_from_slice(to.as_deref().map_or(address, str::as_bytes));
         at = end;
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn root_relative_urls_get_the_prefix() {
-        for (page, wanted) in [
+        for (page, needle) in [
             (r#"<a href="/x">t</a>"#, r#"<a href="/p/proxy/x">t</a>"#),
             (
                 "<IMG class=a SRC = '/i.png' >",
@@ -167,7 +167,7 @@ mod tests {
                 r#"<script src="/p/proxy/a.js">"<a href='/no'>"</SCRIPT><link rel=x href="/p/proxy/b">"#,
             ),
         ] {
-            assert_eq!(rewritten(page), wanted);
+            assert_eq!(rewritten(page), needle);
         }
     }
 

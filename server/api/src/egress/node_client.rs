@@ -49,12 +49,12 @@ impl NodeClient {
             false => format!("{address}:{port}"),
         };
         let description = format!("node {node_name} at {host}");
-        let dialled = async {
+        let connecting = async {
             let stream = tcp(&address, port).await?;
             let stream = tls(&egress.node_tls, &address, stream).await?;
             handshake(stream).await
         };
-        let sender = tokio::time::timeout(DIAL_TIMEOUT, dialled)
+        let sender = tokio::time::timeout(DIAL_TIMEOUT, connecting)
             .await
             .unwrap_or_else(|_| Err("timed out".to_owned()))
             .map_err(|error| dial_error(&description, &error))?;
@@ -156,11 +156,11 @@ pub(crate) fn is_credential_header(name: &http::HeaderName) -> bool {
         || name.as_str().starts_with("impersonate-")
 }
 
-/// Returns a streaming body that keeps `open` alive until it has been read.
-pub(crate) fn stream_body<T: Send + 'static>(body: Incoming, open: T) -> Body {
+/// Returns a streaming body that keeps `connection` alive until the body has been read.
+pub(crate) fn stream_body<T: Send + 'static>(body: Incoming, connection: T) -> Body {
     body.map_err(|error| Box::new(error) as BodyError)
         .map_frame(move |frame| {
-            let _open = &open;
+            let _open = &connection;
             frame
         })
         .boxed_unsync()

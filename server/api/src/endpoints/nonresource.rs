@@ -61,7 +61,7 @@ pub(crate) async fn serve(
         Route::Index => {
             json(json!({ "paths": paths(kinds, others::paths(&handler.registry.aggregation)) }))
         }
-        Route::CoreVersions if wants_aggregated(request) => {
+        Route::CoreVersions if prefers_aggregated(request) => {
             let core = discovery::aggregated_core(kinds).to_string();
             Ok(respond::bytes(StatusCode::OK, AGGREGATED, core))
         }
@@ -71,7 +71,7 @@ pub(crate) async fn serve(
         }
         Route::Groups => {
             let others = others::parts(&handler.registry.aggregation).await;
-            if !wants_aggregated(request) {
+            if !prefers_aggregated(request) {
                 let mut groups = discovery::api_group_list(kinds);
                 documents::add_groups(&mut groups, &others);
                 return json(groups);
@@ -90,13 +90,13 @@ pub(crate) async fn serve(
             ))
         }
         Route::Group(group) => {
-            let own = discovery::api_group(kinds, &group);
-            let whole = documents::group(
-                own,
+            let local = discovery::api_group(kinds, &group);
+            let merged = documents::group(
+                local,
                 &group,
                 &others::parts(&handler.registry.aggregation).await,
             );
-            json(whole.ok_or_else(missing)?)
+            json(merged.ok_or_else(missing)?)
         }
         Route::Resources { group, version } => {
             json(discovery::resources(kinds, &group, &version).ok_or_else(missing)?)
@@ -205,8 +205,8 @@ fn paths(kinds: &Kinds, mut paths: Vec<String>) -> Vec<String> {
 }
 
 /// Returns true if the client prefers aggregated discovery in a version that this server supports.
-fn wants_aggregated(request: &Request<Bytes>) -> bool {
-    let wanted = media_ranges(request.headers())
+fn prefers_aggregated(request: &Request<Bytes>) -> bool {
+    let preference = media_ranges(request.headers())
         .into_iter()
         .find_map(|range| {
             let json = matches!(
@@ -223,7 +223,7 @@ fn wants_aggregated(request: &Request<Bytes>) -> bool {
                 _ => None,
             }
         });
-    wanted == Some(true)
+    preference == Some(true)
 }
 
 fn openapi_v2(kinds: &Kinds, others: &[Value], request: &Request<Bytes>) -> Response<Body> {

@@ -16,7 +16,9 @@ use trireme_model::Value;
 use trireme_model::kinds::{ENDPOINT_SLICE, NODE, POD};
 use trireme_model::status::Status;
 
-use crate::egress::backend::{Address, Backend, check_host, of_pod, of_service, unreachable_error};
+use crate::egress::backend::{
+    Address, Backend, check_host, for_pod, for_service, unreachable_error,
+};
 use crate::egress::headers::{HOP_BY_HOP, rewrite_response_headers};
 use crate::egress::node_client::{self, DIAL_TIMEOUT, NodeClient};
 use crate::egress::{Egress, link_rewrite};
@@ -95,7 +97,7 @@ async fn forward(
             port: address.number()?,
         }
     } else if target.kind == *POD {
-        of_pod(&address, &object)?
+        for_pod(&address, &object)?
     } else {
         let slices = registry
             .store
@@ -105,7 +107,7 @@ async fn forward(
             .iter()
             .filter_map(|kv| crate::storage::store::Stored::new(kv).value().ok())
             .collect();
-        of_service(&address, &object, &slices)?
+        for_service(&address, &object, &slices)?
     };
     let mut sender = open(&registry.egress, target.namespace(), &backend, address.tls).await?;
     let (client, upstream) = upstream_request(request, Some(&prefix))?;
@@ -127,13 +129,13 @@ fn split(path: &str) -> (&str, &str) {
         .filter(|segment| !segment.is_empty())
         .nth(2)
         .is_some_and(|segment| segment == "namespaces");
-    let wanted = if namespaced { 7 } else { 5 };
+    let prefix_segments = if namespaced { 7 } else { 5 };
     for segment in path.split_inclusive('/') {
         if segment != "/" {
             segments += 1;
         }
         at += segment.len();
-        if segments == wanted {
+        if segments == prefix_segments {
             let end = at - usize::from(segment.ends_with('/'));
             return path.split_at(end);
         }
@@ -226,16 +228,16 @@ fn upstream_request(
     let upgrades = parts.headers.contains_key(header::UPGRADE);
     let headers = upstream.headers_mut();
     for (name, value) in &parts.headers {
-        let kept = !HOP_BY_HOP.contains(name) || (upgrades && *name == header::CONNECTION);
-        if kept && !node_client::is_credential_header(name) {
+        let is_forwarded = !HOP_BY_HOP.contains(name) || (upgrades && *name == header::CONNECTION);
+        if is_forwarded && !node_client::is_credential_header(name) {
             headers.append(name, value.clone());
         }
     }
     // Request uncompressed HTML for browsers, so that its links can be rewritten.
-    let wants_html = headers
+    let accepts_html = headers
         .get(header::ACCEPT)
         .is_some_and(|kinds| kinds.as_bytes().starts_with(b"text/html"));
-    if wants_html {
+    if accepts_html {
         headers.remove(header::ACCEPT_ENCODING);
     }
     // HTTP/2 carries the host in the URI authority.
@@ -270,7 +272,7 @@ fn upstream_request(
 async fn proxy_response<T: Send + 'static>(
     client: Option<OnUpgrade>,
     reply: Response<Incoming>,
-    open: T,
+    connection: T,
     prefix: &str,
 ) -> Result<Response<Body>, Status> {
     if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -280,9 +282,9 @@ async fn proxy_response<T: Send + 'static>(
     let mut headers = rewrite_response_headers(parts.headers, prefix);
     let body = if is_plain_html(&headers) {
         headers.remove(header::CONTENT_LENGTH);
-        rewrite_html(body, open, prefix).await?
+        rewrite_html(body, connection, prefix).await?
     } else {
-        node_client::stream_body(body, open)
+        node_client::stream_body(body, connection)
     };
     let mut response = Response::new(body);
     *response.status_mut() = parts.status;
@@ -294,7 +296,7 @@ async fn proxy_response<T: Send + 'static>(
 /// Buffers an HTML body and rewrites its links. A body larger than `MAX_PAGE_BYTES` is streamed unchanged.
 async fn rewrite_html<T: Send + 'static>(
     mut body: Incoming,
-    open: T,
+    connection: T,
     prefix: &str,
 ) -> Result<Body, Status> {
     let mut read = BytesMut::new();
@@ -304,7 +306,7 @@ async fn rewrite_html<T: Send + 'static>(
         }
         if read.len() > MAX_PAGE_BYTES {
             let start = stream::once(ready(Ok(Frame::data(read.freeze()))));
-            let rest = BodyStream::new(node_client::stream_body(body, open));
+            let rest = BodyStream::new(node_client::stream_body(body, connection));
             return Ok(StreamBody::new(start.chain(rest)).boxed_unsync());
         }
     }

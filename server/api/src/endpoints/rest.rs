@@ -29,7 +29,7 @@ use crate::registry::{auth_review, subresource};
 use crate::request::delete_options::DeleteOptions;
 use crate::request::identity::Identity;
 use crate::request::params::{Params, WriteOptions};
-use crate::request::respond::{self, Accepted, Body, Encoding, negotiate, negotiate_whole};
+use crate::request::respond::{self, Accepted, Body, Encoding, negotiate, negotiate_full};
 use crate::request::route::{self, RequestInfo, Route, Target};
 use crate::request::{body, clock, errors, pretty};
 
@@ -45,7 +45,7 @@ struct RequestRecord {
     verb: &'static str,
     resource: String,
     /// The API Priority and Fairness classification, if the request went through flow control.
-    mark: Option<Arc<Classification>>,
+    classification: Option<Arc<Classification>>,
     audit_entry: Option<audit::Entry>,
 }
 
@@ -59,7 +59,7 @@ impl RequestRecord {
         seats: u64,
     ) -> Result<flowcontrol::Permit, Status> {
         let arrival = flow_control.enqueue(caller.identity, info.verb, info.flow_target(), seats);
-        self.mark = Some(arrival.mark.clone());
+        self.classification = Some(arrival.classification.clone());
         arrival.permit().await
     }
 }
@@ -74,12 +74,12 @@ pub(crate) async fn handle(
     let mut record = RequestRecord {
         verb: "other",
         resource: String::new(),
-        mark: None,
+        classification: None,
         audit_entry: None,
     };
     // For watches and streams, the timeout covers only the response headers.
     let limit = handler.limits.request_timeout;
-    let wants_pretty = pretty::is_wanted(&request);
+    let wants_pretty = pretty::is_requested(&request);
     let (result, annotations) = {
         let dispatched = pin!(tokio::time::timeout(
             limit,
@@ -104,8 +104,8 @@ pub(crate) async fn handle(
         response.status().as_u16(),
         started.elapsed(),
     );
-    if let Some(mark) = &record.mark {
-        flowcontrol::add_classification_headers(response.headers_mut(), mark);
+    if let Some(classification) = &record.classification {
+        flowcontrol::add_classification_headers(response.headers_mut(), classification);
     }
     if let Some(mut entry) = record.audit_entry.take() {
         entry.annotate(annotations);
@@ -230,7 +230,7 @@ async fn dispatch(
         "" => target.kind.plural().to_owned(),
         part => format!("{}/{part}", target.kind.plural()),
     };
-    let exchange = ResourceRequest {
+    let resource_request = ResourceRequest {
         flow_control: &handler.flow_control,
         caller,
         params: Params::parse(request.uri().query()),
@@ -238,15 +238,15 @@ async fn dispatch(
         method: request.method().clone(),
         request,
     };
-    let successor = exchange
+    let deprecation_warning = resource_request
         .target
         .kind
         .rules()
         .deprecation_warning()
         .map(str::to_owned);
-    let mut response = exchange.run(watch, record).await?;
-    if let Some(successor) = successor {
-        respond::warn(&mut response, &[successor]);
+    let mut response = resource_request.run(watch, record).await?;
+    if let Some(deprecation_warning) = deprecation_warning {
+        respond::warn(&mut response, &[deprecation_warning]);
     }
     Ok(response)
 }
@@ -259,8 +259,8 @@ async fn serve_nonresource(
     route: Route,
     request: &Request<Bytes>,
 ) -> Result<Response<Body>, Status> {
-    let open = matches!(route, Route::Health { .. } | Route::Version);
-    if !open {
+    let is_public = matches!(route, Route::Health { .. } | Route::Version);
+    if !is_public {
         let attributes = RequestInfo::non_resource(request).attributes();
         handler.registry.authorizer.check(identity, &attributes)?;
     }
@@ -439,9 +439,9 @@ impl ResourceRequest<'_> {
         );
         let mut selection = Selection::parse(&self.target.kind, labels, fields)?;
         if !self.target.name.is_empty() {
-            // The legacy way to watch a single object names it in the path.
-            let own = format!("metadata.name={}", self.target.name);
-            selection = Selection::parse(&self.target.kind, labels, &own)?;
+            // A legacy watch of a single object has the object's name in the path. Convert it to a field selector.
+            let name_selector = format!("metadata.name={}", self.target.name);
+            selection = Selection::parse(&self.target.kind, labels, &name_selector)?;
         }
         Ok(selection)
     }
@@ -501,15 +501,15 @@ impl ResourceRequest<'_> {
                 .number("timeoutSeconds")?
                 .map(Duration::from_secs),
         };
-        let watching = verb::watch::watch(&self.caller, request).await?;
+        let watcher = verb::watch::watch(&self.caller, request).await?;
         let include = self.params.text("includeObject").to_owned();
-        watch_body::respond(watching, accepted, include)
+        watch_body::respond(watcher, accepted, include)
     }
 
     async fn create(self) -> Result<Response<Body>, Status> {
         self.require_verb("create")?;
         let accepted = match self.target.kind.is_virtual() {
-            true => negotiate_whole(self.headers()),
+            true => negotiate_full(self.headers()),
             false => negotiate(self.headers()),
         }?;
         let body = self.request.body();

@@ -25,7 +25,7 @@ pub(crate) fn object(
     now: Timestamp,
 ) -> Result<Vec<u8>, Status> {
     match shape {
-        Shape::Whole => Ok(document.to_json()),
+        Shape::Full => Ok(document.to_json()),
         Shape::Table => table_of(kind, document, include(include_object), now, true),
         Shape::Metadata => {
             let mut json = Vec::new();
@@ -57,14 +57,14 @@ fn add_row(
     now: Timestamp,
 ) -> Result<(), Status> {
     let partial = |json: &mut Vec<u8>| write_partial(json, |json| document.write_metadata(json));
-    let whole = |json: &mut Vec<u8>| document.write_json(json);
+    let full = |json: &mut Vec<u8>| document.write_json(json);
     let embedded: Option<&dyn Fn(&mut Vec<u8>)> = match include {
         IncludeObject::None => None,
         IncludeObject::Metadata => Some(&partial),
-        IncludeObject::Object => Some(&whole),
+        IncludeObject::Object => Some(&full),
     };
-    let outline = document.decode_partial()?;
-    table.row(kind, &outline, now, embedded);
+    let partial_object = document.decode_partial()?;
+    table.row(kind, &partial_object, now, embedded);
     Ok(())
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn list(
     now: Timestamp,
 ) -> Result<Vec<u8>, Status> {
     match shape {
-        Shape::Whole => Ok(listing.to_json()),
+        Shape::Full => Ok(listing.to_json()),
         Shape::Table => {
             let (kind, include) = (&listing.kind, include(include_object));
             let mut table = Table::begin(kind, &listing.metadata(), true);
@@ -172,7 +172,7 @@ mod tests {
             items,
         };
         let (read, spliced) = (of(values.collect()), of(items.to_vec()));
-        for shape in [Shape::Whole, Shape::Table, Shape::Metadata] {
+        for shape in [Shape::Full, Shape::Table, Shape::Metadata] {
             for include in ["", "None", "Metadata", "Object"] {
                 let parsed = |json: Vec<u8>| serde_json::from_slice::<Value>(&json).unwrap();
                 let render =

@@ -19,7 +19,7 @@ use crate::storage::document::Document;
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
 struct WatchEncoder {
-    watching: Watcher,
+    watcher: Watcher,
     shape: Shape,
     include: String,
     /// A Table watch sends the column definitions only once.
@@ -28,7 +28,7 @@ struct WatchEncoder {
 }
 
 pub(crate) fn respond(
-    watching: Watcher,
+    watcher: Watcher,
     Accepted {
         encoding,
         shape,
@@ -37,7 +37,7 @@ pub(crate) fn respond(
     include: String,
 ) -> Result<Response<Body>, Status> {
     let lines = WatchEncoder {
-        watching,
+        watcher,
         shape,
         include,
         columns_sent: false,
@@ -89,7 +89,7 @@ impl WatchEncoder {
         if self.ended {
             return None;
         }
-        let items = self.watching.next().await?;
+        let items = self.watcher.next().await?;
         // Fast path for the common single event: send its shared frame without copying.
         if let [item] = items.as_slice() {
             return Some(self.line(item).unwrap_or_else(|status| self.error(&status)));
@@ -112,13 +112,13 @@ impl WatchEncoder {
             Item::Initial(document) => {
                 let added = EventType::Added.name();
                 match self.shape {
-                    Shape::Whole => Ok(frame(added, document)),
+                    Shape::Full => Ok(frame(added, document)),
                     Shape::Metadata => Ok(partial_frame(added, document)),
                     Shape::Table => self.row(added, document),
                 }
             }
             Item::Event { event_type, shared } => match self.shape {
-                Shape::Whole => shared.frame(*event_type),
+                Shape::Full => shared.frame(*event_type),
                 Shape::Metadata => shared.partial_frame(*event_type),
                 // Table rows are not cached, because the age column depends on the current time.
                 Shape::Table => self.row(event_type.name(), &shared.document(*event_type)?),
@@ -139,16 +139,16 @@ impl WatchEncoder {
 
     /// Encodes an event as a single-row Table.
     fn row(&mut self, event_type: &str, document: &Document) -> Result<Bytes, Status> {
-        let (kind, include) = (&self.watching.kind, transform::include(&self.include));
+        let (kind, include) = (&self.watcher.kind, transform::include(&self.include));
         let include_columns = !std::mem::replace(&mut self.columns_sent, true);
         let table = transform::table_of(kind, document, include, clock::now(), include_columns)?;
         Ok(line(event_type, |out| out.extend_from_slice(&table)))
     }
 
     fn bookmark(&self, metadata: Value) -> Bytes {
-        let kind = &self.watching.kind;
+        let kind = &self.watcher.kind;
         let object = match self.shape {
-            Shape::Whole => {
+            Shape::Full => {
                 json!({ "kind": kind.kind(), "apiVersion": kind.api_version(), "metadata": metadata })
             }
             Shape::Metadata => {

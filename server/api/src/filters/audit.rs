@@ -53,13 +53,13 @@ impl Audit {
 
     /// Replaces the audit policy for subsequent requests.
     pub fn set_policy(&self, policy: Policy) {
-        let mut own = self.policy.write().unwrap_or_else(PoisonError::into_inner);
-        *own = Arc::new(policy);
+        let mut current = self.policy.write().unwrap_or_else(PoisonError::into_inner);
+        *current = Arc::new(policy);
     }
 
     fn policy(&self) -> Arc<Policy> {
-        let own = self.policy.read().unwrap_or_else(PoisonError::into_inner);
-        own.clone()
+        let current = self.policy.read().unwrap_or_else(PoisonError::into_inner);
+        current.clone()
     }
 
     fn write(&self, line: Vec<u8>) {

@@ -44,7 +44,7 @@ struct WaitQueues {
 }
 
 struct State {
-    fairness: Dispatcher,
+    dispatcher: Dispatcher,
     /// The wakers of queued requests, indexed by ticket number.
     wakers: Vec<Option<Waker>>,
 }
@@ -69,7 +69,7 @@ impl WaitQueues {
         let queues = WaitQueues {
             started: Instant::now(),
             state: Mutex::new(State {
-                fairness: Dispatcher::new(seats as u64),
+                dispatcher: Dispatcher::new(seats as u64),
                 wakers: Vec::new(),
             }),
         };
@@ -89,7 +89,7 @@ impl WaitQueues {
 
     fn configure(&self, configuration: Configuration) {
         let mut state = self.state();
-        let dispatched = state.fairness.configure(configuration, self.now_us());
+        let dispatched = state.dispatcher.configure(configuration, self.now_us());
         let wakers = state.wakers(dispatched);
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
@@ -110,7 +110,7 @@ impl Permit {
             let Some(ticket) = self.ticket else {
                 return Poll::Ready(());
             };
-            if state.fairness.is_executing(ticket) {
+            if state.dispatcher.is_executing(ticket) {
                 return Poll::Ready(());
             }
             let number = ticket.number();
@@ -129,15 +129,15 @@ impl Permit {
             return Ok(self);
         };
         let mut state = self.queues.state();
-        let rejected = state.fairness.time_out(ticket, self.queues.now_us());
+        let rejected = state.dispatcher.time_out(ticket, self.queues.now_us());
         let Some((seconds, dispatched)) = rejected else {
             // The request was dispatched just before the timeout.
             drop(state);
             return Ok(self);
         };
-        let (own, wakers) = (state.take_waker(ticket), state.wakers(dispatched));
+        let (own_waker, wakers) = (state.take_waker(ticket), state.wakers(dispatched));
         drop(state);
-        drop(own);
+        drop(own_waker);
         self.ticket = None;
         wakers.into_iter().for_each(Waker::wake);
         Err(seconds)
@@ -150,17 +150,17 @@ impl Drop for Permit {
             return;
         };
         let mut state = self.queues.state();
-        let dispatched = state.fairness.finish(ticket, self.queues.now_us());
-        let (own, wakers) = (state.take_waker(ticket), state.wakers(dispatched));
+        let dispatched = state.dispatcher.finish(ticket, self.queues.now_us());
+        let (own_waker, wakers) = (state.take_waker(ticket), state.wakers(dispatched));
         drop(state);
-        drop(own);
+        drop(own_waker);
         wakers.into_iter().for_each(Waker::wake);
     }
 }
 
 /// The classification of a new request, and whether it was dispatched, queued or rejected.
 pub(crate) struct Arrival {
-    pub mark: Arc<Classification>,
+    pub classification: Arc<Classification>,
     permit: Result<Permit, u32>,
     is_queued: bool,
     queue_timeout: Duration,
@@ -214,7 +214,11 @@ impl FlowControl {
             target,
         };
         let now_us = self.queues.now_us();
-        let arrived = self.queues.state().fairness.arrive(&request, seats, now_us);
+        let arrived = self
+            .queues
+            .state()
+            .dispatcher
+            .arrive(&request, seats, now_us);
         let permit = |ticket| Permit {
             queues: self.queues.clone(),
             ticket: Some(ticket),
@@ -227,7 +231,7 @@ impl FlowControl {
             } => (Err(retry_after_seconds), false),
         };
         Arrival {
-            mark: arrived.classification,
+            classification: arrived.classification,
             permit,
             is_queued,
             queue_timeout: self.queue_timeout,
@@ -236,15 +240,15 @@ impl FlowControl {
 
     /// Renders the flow control metrics in the Prometheus text format.
     pub fn render(&self) -> String {
-        metrics::render(&self.queues.state().fairness)
+        metrics::render(&self.queues.state().dispatcher)
     }
 }
 
 /// Adds the UIDs of the matched FlowSchema and priority level to the response headers.
-pub(crate) fn add_classification_headers(headers: &mut HeaderMap, mark: &Classification) {
+pub(crate) fn add_classification_headers(headers: &mut HeaderMap, classification: &Classification) {
     for (name, uid) in [
-        (SCHEMA_HEADER, &mark.schema_uid),
-        (LEVEL_HEADER, &mark.level_uid),
+        (SCHEMA_HEADER, &classification.schema_uid),
+        (LEVEL_HEADER, &classification.level_uid),
     ] {
         if let Ok(value) = HeaderValue::from_str(uid)
             && !uid.is_empty()

@@ -99,8 +99,8 @@ async fn review_token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status
         .verify(token, &accepted, clock::now())
     else {
         // Bootstrap and OIDC tokens are valid only for the API server's audience.
-        let own = registry.authenticator.token_key.issuer();
-        let user = match accepted.contains(&own) {
+        let api_audience = registry.authenticator.token_key.issuer();
+        let user = match accepted.contains(&api_audience) {
             true => {
                 authenticate::authenticate_bootstrap_or_oidc(&registry.authenticator, token).await?
             }
@@ -110,7 +110,7 @@ async fn review_token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status
             Some(identity) => json!({
                 "authenticated": true,
                 "user": user_info(&identity),
-                "audiences": [own],
+                "audiences": [api_audience],
             }),
             None => json!({ "user": {}, "error": "invalid bearer token" }),
         });

@@ -190,20 +190,20 @@ impl MetricsQuery {
         let mut result = self.object;
         let (until, window) = match &self.uid {
             None => {
-                let own = used.node.as_ref()?;
-                result["usage"] = usage(own.cpu_nano, own.memory_bytes);
-                (own.until, own.window)
+                let sample = used.node.as_ref()?;
+                result["usage"] = usage(sample.cpu_nano, sample.memory_bytes);
+                (sample.until, sample.window)
             }
             Some(uid) => {
                 let containers = used.pods.get(uid)?;
-                let entries = containers.iter().map(|(name, own)| {
-                    json!({"name": name, "usage": usage(own.cpu_nano, own.memory_bytes)})
+                let entries = containers.iter().map(|(name, sample)| {
+                    json!({"name": name, "usage": usage(sample.cpu_nano, sample.memory_bytes)})
                 });
                 result["containers"] = entries.collect();
                 let all = || containers.values();
                 (
-                    all().map(|own| own.until).min()?,
-                    all().map(|own| own.window).max()?,
+                    all().map(|sample| sample.until).min()?,
+                    all().map(|sample| sample.window).max()?,
                 )
             }
         };

@@ -56,15 +56,16 @@ impl<'a> Caller<'a> {
     ) -> Result<(), Status> {
         self.authorize(verb, target, None).await?;
         body::offload_if_expensive(body).await;
-        // System components are exempt: controllers write status often, and only with expressions that were already
-        // validated.
+        // Kinds with CEL expressions are expensive to validate. System components are exempt: controllers write status
+        // often, and only with expressions that were already validated.
         if !self.identity.is_system_component() && complexity::has_expressions(&target.kind) {
             offload::leave_runtime().await;
         }
         Ok(())
     }
 
-    /// Authorizes the request. The selectors matter for lists by nodes.
+    /// Authorizes the request. `selection` is needed because the Node authorizer allows some lists only with specific
+    /// selectors.
     pub async fn authorize(
         &self,
         verb: &str,
@@ -175,7 +176,7 @@ pub(crate) fn check_preconditions(
     resource_version: &str,
 ) -> Result<(), Status> {
     let name = meta::name(current);
-    for (what, wanted, have) in [
+    for (field, expected, actual) in [
         ("UID", uid, meta::uid(current)),
         (
             "ResourceVersion",
@@ -183,9 +184,9 @@ pub(crate) fn check_preconditions(
             meta::resource_version(current),
         ),
     ] {
-        if !wanted.is_empty() && wanted != have {
+        if !expected.is_empty() && expected != actual {
             let message = format!(
-                "Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {have}"
+                "Precondition failed: {field} in precondition: {expected}, {field} in object meta: {actual}"
             );
             return Err(Status::conflict(kind, name, &message));
         }

@@ -79,11 +79,11 @@ pub fn unavailable(message: impl Into<String>) -> Status {
 }
 
 /// Returns the error for a resourceVersion that this server has not reached yet.
-pub fn version_too_large(wanted: u64, have: u64) -> Status {
+pub fn version_too_large(requested: u64, current: u64) -> Status {
     Status::new(
         504,
         "Timeout",
-        format!("Timeout: Too large resource version: {wanted}, current: {have}"),
+        format!("Timeout: Too large resource version: {requested}, current: {current}"),
         Some(json!({
             "causes": [{ "reason": "ResourceVersionTooLarge", "message": "Too large resource version" }],
             "retryAfterSeconds": RETRY_AFTER_SECONDS,

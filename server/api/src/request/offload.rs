@@ -39,7 +39,8 @@ impl Executor for BlockingPool {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Placement {
-    /// The current poll cannot move: it is not under [`Offload::run`], or has moved already.
+    /// The current poll cannot move to the executor: it does not run under [`Offload::run`], or already runs on the
+    /// executor.
     Fixed,
     OnRuntime,
     Leaving,
@@ -71,7 +72,7 @@ pub(crate) async fn leave_runtime() {
     .await;
 }
 
-/// Calls [`leave_runtime`] before work on [`MIN_BYTES`] or more.
+/// Calls [`leave_runtime`] if the work involves at least [`MIN_BYTES`].
 pub(crate) async fn if_large(bytes: usize) {
     if bytes >= MIN_BYTES {
         leave_runtime().await;

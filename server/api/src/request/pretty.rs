@@ -15,7 +15,7 @@ const INDENT: &[u8] = b"  ";
 #[derive(Clone, Copy)]
 pub(crate) struct Verbatim;
 
-pub(crate) fn is_wanted(request: &Request<Bytes>) -> bool {
+pub(crate) fn is_requested(request: &Request<Bytes>) -> bool {
     let params = Params::parse(request.uri().query());
     if params.has("pretty") {
         return params.flag("pretty");
@@ -24,7 +24,7 @@ pub(crate) fn is_wanted(request: &Request<Bytes>) -> bool {
     let agent = agent.map(header::HeaderValue::as_bytes).unwrap_or_default();
     PRETTY_USER_AGENTS
         .iter()
-        .any(|viewer| agent.starts_with(viewer.as_bytes()))
+        .any(|prefix| agent.starts_with(prefix.as_bytes()))
 }
 
 /// Indents a JSON response. Streams, proxied responses and documents with an ETag are left unchanged.
@@ -110,13 +110,13 @@ mod tests {
 
     #[test]
     fn pretty_printing_depends_on_user_agent_and_query() {
-        let wanted = |agent: &str, path: &str| {
+        let is_pretty = |agent: &str, path: &str| {
             let request = Request::get(path).header(header::USER_AGENT, agent);
-            is_wanted(&request.body(Bytes::new()).unwrap())
+            is_requested(&request.body(Bytes::new()).unwrap())
         };
-        assert!(wanted("curl/8.5.0", "/api"));
-        assert!(!wanted("curl/8.5.0", "/api?pretty=false"));
-        assert!(!wanted("kubectl/v1.37", "/api"));
-        assert!(wanted("kubectl/v1.37", "/api?pretty=true"));
+        assert!(is_pretty("curl/8.5.0", "/api"));
+        assert!(!is_pretty("curl/8.5.0", "/api?pretty=false"));
+        assert!(!is_pretty("kubectl/v1.37", "/api"));
+        assert!(is_pretty("kubectl/v1.37", "/api?pretty=true"));
     }
 }

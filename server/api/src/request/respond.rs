@@ -32,7 +32,7 @@ pub(crate) enum Encoding {
 /// The representation of an object that the client requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    Whole,
+    Full,
     Table,
     /// PartialObjectMetadata, or a list of them.
     Metadata,
@@ -99,7 +99,7 @@ pub(crate) fn negotiate(headers: &HeaderMap) -> Result<Accepted, Status> {
 }
 
 /// Selects the encoding for a response that cannot be rendered as a Table or as metadata only.
-pub(crate) fn negotiate_whole(headers: &HeaderMap) -> Result<Accepted, Status> {
+pub(crate) fn negotiate_full(headers: &HeaderMap) -> Result<Accepted, Status> {
     choose(headers, false)
 }
 
@@ -113,26 +113,26 @@ fn choose(headers: &HeaderMap, has_rows: bool) -> Result<Accepted, Status> {
         let version = range.parameter("v");
         let is_known = range.parameter("g") == "meta.k8s.io" && matches!(version, "v1" | "v1beta1");
         let shape = match range.parameter("as") {
-            "" => Shape::Whole,
+            "" => Shape::Full,
             _ if !has_rows || !is_known => continue,
             "Table" => Shape::Table,
             "PartialObjectMetadata" | "PartialObjectMetadataList" => Shape::Metadata,
             _ => continue,
         };
-        let beta = shape != Shape::Whole && version == "v1beta1";
+        let beta = shape != Shape::Full && version == "v1beta1";
         return Ok(Accepted {
             encoding,
             shape,
             beta,
         });
     }
-    let whole = |range: &MediaRange<'_>| {
+    let is_full_protobuf = |range: &MediaRange<'_>| {
         range.media_type == protobuf::MEDIA_TYPE && range.parameter("as").is_empty()
     };
-    match media_ranges(headers).iter().any(whole) {
+    match media_ranges(headers).iter().any(is_full_protobuf) {
         true => Ok(Accepted {
             encoding: Encoding::Protobuf,
-            shape: Shape::Whole,
+            shape: Shape::Full,
             beta: false,
         }),
         false => Err(not_acceptable()),
@@ -265,7 +265,7 @@ mod tests {
 
     const JSON: Accepted = Accepted {
         encoding: Encoding::Json,
-        shape: Shape::Whole,
+        shape: Shape::Full,
         beta: false,
     };
 

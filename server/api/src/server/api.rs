@@ -65,7 +65,7 @@ impl Api {
         let store = Store::new(config.replica, config.limits.max_object_bytes);
         let egress = Egress::new(store.clone(), config.node_tls);
         let metrics = Arc::new(Metrics::default());
-        let definitions = Arc::new(CrdCache::start(store.clone()));
+        let crds = Arc::new(CrdCache::start(store.clone()));
         let aggregation = Aggregation::start(store.clone(), egress.clone());
         let authorizer = Arc::new(Authorizer::start(store.clone()));
         let authenticator = Arc::new(Authenticator::new(
@@ -77,7 +77,7 @@ impl Api {
             chain: Chain::new(plugins),
             dynamic: DynamicConfig::start(store.clone()),
             store: store.clone(),
-            crds: definitions.clone(),
+            crds: crds.clone(),
             authorizer: authorizer.clone(),
             egress: egress.clone(),
             metrics: metrics.clone(),
@@ -88,7 +88,7 @@ impl Api {
         let flow_control = FlowControl::start(store.clone(), &config.limits);
         let registry = Arc::new(Registry {
             store: store.clone(),
-            crds: definitions,
+            crds,
             authorizer: authorizer.clone(),
             authenticator: authenticator.clone(),
             admission,

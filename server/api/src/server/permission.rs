@@ -1,8 +1,9 @@
-//! RBAC for operations that have no Kubernetes API: cluster status, backups, key rotation.
+//! RBAC for operations that have no Kubernetes API, such as cluster status, backups and key rotation.
 //!
-//! Each operation is a verb on a virtual resource in the API group `trireme.io`, which exists only in RBAC rules. They are
-//! not `nonResourceURLs`, because monitoring roles commonly grant all of those. Only operations that reveal no secret use
-//! `get`, so a read-only wildcard role grants nothing more. `docs/security/authentication.md` lists the rules.
+//! Each operation is a verb on a virtual resource in the API group `trireme.io`, which exists only in RBAC rules. The
+//! operations are not modelled as `nonResourceURLs`, because monitoring roles commonly grant all non-resource URLs.
+//! Only operations that reveal no secret use `get`, so a read-only wildcard role exposes no secrets.
+//! `docs/security/authentication.md` lists the rules.
 
 use std::sync::Arc;
 
@@ -22,9 +23,10 @@ pub enum Permission<'a> {
     ServerStatus,
     AddServer,
     RemoveServer,
-    /// Reading a server's unfiltered dashboard data, which the other servers do on behalf of their users.
+    /// Reading a server's unfiltered dashboard data. Servers request this from each other to answer their users'
+    /// dashboard queries.
     ProxyDashboard,
-    /// A backup contains every Secret, so this is a write verb.
+    /// Saving a backup. It requires the verb `create` rather than `get`, because a backup contains every Secret.
     Backup,
     EncryptionStatus,
     RotateEncryptionKey,
@@ -66,7 +68,7 @@ impl<'a> Permission<'a> {
     /// Checks that `user` has this permission.
     ///
     /// # Errors
-    /// A 403 that names the missing rule, or a 401 for an anonymous user.
+    /// Returns a 403 that describes the missing rule, or a 401 for an anonymous user.
     pub fn check(self, api: &Api, user: &Identity) -> Result<(), Status> {
         api.authorizer().check(user, &self.attributes())
     }
@@ -74,7 +76,7 @@ impl<'a> Permission<'a> {
     /// Checks that the caller of a gRPC method has this permission.
     ///
     /// # Errors
-    /// The gRPC form of the errors of [`check`](Self::check).
+    /// Returns the errors of [`check`](Self::check) as gRPC statuses.
     pub fn require<T>(self, request: &Request<T>) -> Result<(), tonic::Status> {
         let extensions = request.extensions();
         let checked = match (extensions.get::<Arc<Api>>(), extensions.get::<Identity>()) {

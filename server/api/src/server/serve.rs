@@ -130,8 +130,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-/// Serves one connection. Not generic or `async`, so that the TLS and HTTP code is compiled once in this crate, and not
-/// in less optimised callers.
+/// Serves one connection. This function is neither generic nor `async`, so that the TLS and HTTP code is compiled once,
+/// in this crate, instead of in calling crates that are built with less optimization.
 fn connection(
     io: Box<dyn Io>,
     acceptor: TlsAcceptor,
@@ -180,7 +180,7 @@ pub struct Port {
     services: GrpcServices,
     /// The client's address, if known.
     peer: Option<Peer>,
-    pages: Option<Arc<dashboard::Dashboard>>,
+    dashboard: Option<Arc<dashboard::Dashboard>>,
 }
 
 impl From<Arc<Api>> for Port {
@@ -196,7 +196,7 @@ impl Port {
             api,
             services,
             peer: None,
-            pages: None,
+            dashboard: None,
         }
     }
 
@@ -216,7 +216,7 @@ impl Port {
             api,
             services,
             peer,
-            pages,
+            dashboard: pages,
         } = self;
         let limits = &api.handler.limits;
         let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -353,7 +353,7 @@ async fn handle_grpc(
     mut request: Request<Incoming>,
 ) -> Response<Body> {
     let path = request.uri().path();
-    let open = path.starts_with("/grpc.health.v1.Health/")
+    let allows_anonymous = path.starts_with("/grpc.health.v1.Health/")
         || path == "/trireme.v1.Members/Watch"
         || api.open_grpc_methods.iter().any(|method| method == path);
     let impersonator =
@@ -367,7 +367,7 @@ async fn handle_grpc(
     )
     .await
     {
-        Ok(identity) if identity.is_anonymous() && !open => {
+        Ok(identity) if identity.is_anonymous() && !allows_anonymous => {
             Err(trireme_model::status::Status::unauthorized())
         }
         other => other,
@@ -387,7 +387,8 @@ async fn handle_grpc(
                 request.extensions_mut().insert(token);
             }
             request.extensions_mut().insert(identity);
-            // For `Permission::require`: the services are built before the API that authorizes their calls.
+            // `Permission::require` needs the API to authorize the call. It is passed in the request because the gRPC
+            // services are built before the API.
             request.extensions_mut().insert(api.clone());
             if let Some(impersonator) = impersonator {
                 request.extensions_mut().insert(Impersonator(impersonator));

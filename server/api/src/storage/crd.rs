@@ -33,7 +33,7 @@ impl CrdCache {
     /// Loads the CRDs from the local replica and starts watching them.
     pub fn start(store: Store) -> CrdCache {
         let kinds = watch::Sender::new(Kinds::built_in());
-        let (sender, reached) = watch::channel(0);
+        let (sender, synced_revision) = watch::channel(0);
         let table = CrdWatcher {
             crds: BTreeMap::new(),
             kinds: kinds.clone(),
@@ -44,7 +44,7 @@ impl CrdCache {
             _watcher: spawn_watch_cache(store.clone(), prefix, table),
             store,
             kinds,
-            synced_revision: reached,
+            synced_revision,
         }
     }
 
@@ -65,8 +65,8 @@ impl CrdCache {
 
     /// Waits until the served kinds reflect the CRD write at `revision`.
     pub async fn wait_for_revision(&self, revision: Revision) {
-        let mut reached = self.synced_revision.clone();
-        let synced = reached.wait_for(|reached| *reached >= revision);
+        let mut synced_revision = self.synced_revision.clone();
+        let synced = synced_revision.wait_for(|synced_revision| *synced_revision >= revision);
         if tokio::time::timeout(SYNC_TIMEOUT, synced).await.is_err() {
             tracing::warn!(
                 revision,
@@ -79,8 +79,8 @@ impl CrdCache {
     pub async fn wait_for_crd(&self, group: &str, plural: &str) -> Result<(), Status> {
         self.store.ensure_fresh(Freshness::Linearizable).await?;
         let key = CUSTOM_RESOURCE_DEFINITION.key("", &format!("{plural}.{group}"));
-        if let Some(definition) = self.store.read(&key)? {
-            self.wait_for_revision(definition.mod_revision).await;
+        if let Some(crd) = self.store.read(&key)? {
+            self.wait_for_revision(crd.mod_revision).await;
         }
         Ok(())
     }
@@ -101,11 +101,11 @@ impl CrdWatcher {
         {
             return false;
         }
-        let definition = match serde_json::from_slice::<Value>(&kv.value) {
+        let crd = match serde_json::from_slice::<Value>(&kv.value) {
             Ok(object) => ParsedCrd::read(&object).map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
-        let definition = definition
+        let crd = crd
             .inspect_err(|error| {
                 tracing::warn!(
                     error,
@@ -113,7 +113,7 @@ impl CrdWatcher {
                 )
             })
             .ok();
-        let entry = (kv.mod_revision, definition);
+        let entry = (kv.mod_revision, crd);
         self.crds.insert(kv.key.clone(), entry);
         true
     }
@@ -121,8 +121,8 @@ impl CrdWatcher {
     /// Publishes the served kinds, rebuilding them if a CRD changed.
     fn publish(&mut self, changed: bool, revision: Revision) {
         if changed {
-            let definitions = self.crds.values();
-            let (kinds, rejected) = Kinds::serving(definitions.filter_map(|(_, it)| it.as_ref()));
+            let crds = self.crds.values();
+            let (kinds, rejected) = Kinds::serving(crds.filter_map(|(_, it)| it.as_ref()));
             for error in rejected {
                 // For example, Istio's CRDs, whose kinds are built in.
                 tracing::debug!(%error, "ignoring a CRD whose kind cannot be added");

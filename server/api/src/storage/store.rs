@@ -63,8 +63,8 @@ impl Stored {
         Ok(value)
     }
 
-    /// Decodes the object without `resourceVersion` and `managedFields`, which make up half of a small object. For
-    /// reading a few fields of many objects.
+    /// Decodes the object without `resourceVersion` and `managedFields`; the latter makes up half of a small object.
+    /// Use this to read a few fields of many objects.
     pub fn decode_partial(&self) -> Result<Value, Status> {
         meta::read_unmanaged(&self.raw).map_err(|error| {
             Status::internal(format!("failed to parse a stored object as JSON: {error}"))

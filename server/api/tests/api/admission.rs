@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use trireme_api::{DecisionScope, ExternalPlugins, Identity, MASTERS, Operation};
 use trireme_model::status::Status;
 
-use crate::admission_plugins::{Act, Gate, Hook, cluster, hook, label, pass, patch};
+use crate::admission_plugins::{AdmitFn, Gate, Hook, cluster, hook, label, pass, patch};
 use crate::cluster::{
     CONFIG_MAPS, Cluster, DEPLOYMENTS, PODS, SERVICES, config_map, deployment, pod,
 };
@@ -21,7 +21,7 @@ async fn slow_plugin_is_called_once_despite_three_conflicts() {
         hook.delay = Duration::from_millis(100);
         Arc::new(hook)
     };
-    let (mutating, validating) = (slow(label as Act), slow(pass));
+    let (mutating, validating) = (slow(label as AdmitFn), slow(pass));
     let cluster = cluster(&[&mutating], &[&validating]).await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
@@ -85,7 +85,7 @@ async fn slow_plugin_blocks_only_its_own_request() {
     assert!(!slow.is_finished() && !cancelled.is_finished());
     // A client that disconnects cancels only its own plugin call.
     cancelled.abort();
-    gate.left.acquire().await.unwrap().forget();
+    gate.exited.acquire().await.unwrap().forget();
     assert!(!slow.is_finished());
     gate.open.add_permits(1);
     assert_eq!(slow.await.unwrap().code, 201);
@@ -110,7 +110,7 @@ async fn request_times_out_waiting_for_plugin() {
         .call("POST", CONFIG_MAPS, config_map("slow", "1"))
         .await
         .assert_error(504, "Timeout", "request did not complete within");
-    gate.left.acquire().await.unwrap().forget();
+    gate.exited.acquire().await.unwrap().forget();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -121,7 +121,7 @@ async fn decision_is_reused_while_the_change_is_the_same() {
     let same_field = json!({"data": {"key": "9"}});
     let merge = json!({"data": {"key": "2"}});
     let steps = json!([{"op": "replace", "path": "/data/key", "value": "2"}]);
-    let whole = config_map("a", "2");
+    let full_object = config_map("a", "2");
     // Each case has the patch type, the body, a concurrent write, and the expected number of plugin calls.
     let cases = [
         ("merge-patch+json", &merge, &other_field, 1),
@@ -129,10 +129,11 @@ async fn decision_is_reused_while_the_change_is_the_same() {
         ("strategic-merge-patch+json", &merge, &other_field, 1),
         ("json-patch+json", &steps, &other_field, 1),
         ("json-patch+json", &steps, &same_field, 2),
-        ("apply-patch+yaml", &whole, &other_field, 1),
-        ("apply-patch+yaml", &whole, &same_field, 2),
-        // A full update now also removes the field that the concurrent write added.
-        ("", &whole, &other_field, 2),
+        ("apply-patch+yaml", &full_object, &other_field, 1),
+        ("apply-patch+yaml", &full_object, &same_field, 2),
+        // A full update also removes the field that the concurrent write added, so its diff changes and the plugin is
+        // called again.
+        ("", &full_object, &other_field, 2),
         // The concurrent write changed the field that the plugin mutates.
         (
             "merge-patch+json",
@@ -168,9 +169,9 @@ async fn decision_is_reused_while_the_change_is_the_same() {
         .ok();
     let status = json!({"status": {"replicas": 2}});
     one.inject_conflicts([vec![patch(&format!("{path}/status"), status)]]);
-    let mut whole = deployment("d");
-    whole["spec"]["replicas"] = 3.into();
-    let object = cluster.call("PUT", &path, whole).await.ok();
+    let mut full_object = deployment("d");
+    full_object["spec"]["replicas"] = 3.into();
+    let object = cluster.call("PUT", &path, full_object).await.ok();
     assert_eq!(
         (one.call_count(), &object["status"]["replicas"]),
         (1, &json!(2))
@@ -189,9 +190,9 @@ async fn repeated_conflicts_return_409() {
         let value = json!({"data": {"key": format!("other-{index}")}});
         vec![patch(A, value)]
     }));
-    let own = json!({"data": {"key": "2"}});
+    let request_body = json!({"data": {"key": "2"}});
     cluster
-        .patch(A, "merge-patch+json", own)
+        .patch(A, "merge-patch+json", request_body)
         .await
         .assert_error(409, "Conflict", "the object has been modified");
     // The first conflict happened at the commit. Each later one invalidated the decision, because the value had changed
@@ -210,11 +211,11 @@ async fn delete_decision_is_reused_for_the_same_object() {
         A,
         json!({"metadata": {"labels": {"protected": "yes"}}}),
     )];
-    let made_again = vec![
+    let recreate = vec![
         ("DELETE", A.to_owned(), Value::Null),
         ("POST", CONFIG_MAPS.to_owned(), json!({})),
     ];
-    for (rivals, times) in [(protected, (2, 1)), (made_again, (2, 2))] {
+    for (rivals, times) in [(protected, (2, 1)), (recreate, (2, 2))] {
         cluster
             .call("POST", CONFIG_MAPS, config_map("a", "1"))
             .await
@@ -230,7 +231,7 @@ async fn delete_decision_is_reused_for_the_same_object() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn rejection_reflects_the_latest_state() {
-    let protect: Act = |review| match review.old() {
+    let protect: AdmitFn = |review| match review.old() {
         Some(old) if old["metadata"]["labels"]["protected"] == "yes" => {
             Err(Status::forbidden(review.kind(), review.name(), "protected"))
         }
@@ -262,10 +263,10 @@ async fn generated_name_collision_repeats_only_validation() {
     assert_eq!(created["metadata"]["labels"]["admitted"], "yes");
     assert_eq!(mutating.call_count(), 1);
     assert_eq!(mutating.calls()[0]["name"], "");
-    let seen = validating.calls();
-    assert_eq!(seen.len(), 2);
-    assert_ne!(seen[0]["name"], seen[1]["name"]);
-    assert_eq!(seen[1]["name"], created["metadata"]["name"]);
+    let calls = validating.calls();
+    assert_eq!(calls.len(), 2);
+    assert_ne!(calls[0]["name"], calls[1]["name"]);
+    assert_eq!(calls[1]["name"], created["metadata"]["name"]);
     let listed = cluster.get(CONFIG_MAPS).await.ok();
     assert_eq!(listed["items"].as_array().unwrap().len(), 2);
 }
@@ -287,13 +288,13 @@ async fn random_values_are_stable_across_attempts() {
     let service = json!({"metadata": {"name": "t"}, "spec": {"ports": [{"port": 80}]}});
     one.inject_conflicts([vec![("TAKE", SERVICES.to_owned(), service.clone())]]);
     let created = cluster.call("POST", SERVICES, service).await.ok();
-    let seen = one.calls();
-    assert_eq!(seen.len(), 2);
+    let calls = one.calls();
+    assert_eq!(calls.len(), 2);
     assert_ne!(
-        seen[0]["object"]["spec"]["clusterIP"],
+        calls[0]["object"]["spec"]["clusterIP"],
         created["spec"]["clusterIP"]
     );
-    assert_eq!(seen[1]["object"]["spec"], created["spec"]);
+    assert_eq!(calls[1]["object"]["spec"], created["spec"]);
 }
 
 fn add_container(review: &mut trireme_api::Review<'_>) -> Result<(), Status> {
@@ -341,7 +342,7 @@ async fn plugins_run_in_order_and_additions_are_defaulted() {
 
 #[tokio::test]
 async fn rejection_names_the_plugin_and_stores_nothing() {
-    let reject: Act = |review| match review.operation() {
+    let reject: AdmitFn = |review| match review.operation() {
         Operation::Delete => Ok(()),
         _ => Err(Status::forbidden(review.kind(), review.name(), "no owner")),
     };
@@ -366,23 +367,23 @@ async fn rejection_names_the_plugin_and_stores_nothing() {
 
 #[tokio::test]
 async fn mutated_object_is_validated() {
-    let wrong: Act = |review| {
+    let set_invalid_label: AdmitFn = |review| {
         review.object_mut()["metadata"]["labels"]["x"] = "not a label!".into();
         Ok(())
     };
-    let elsewhere: Act = |review| {
+    let rename: AdmitFn = |review| {
         review.object_mut()["metadata"]["name"] = "b".into();
         Ok(())
     };
     for (act, code, reason, message) in [
         (
-            wrong,
+            set_invalid_label,
             422,
             "Invalid",
             "metadata.labels: Invalid value: \"not a label!\"",
         ),
         (
-            elsewhere,
+            rename,
             500,
             "InternalError",
             "admission \"one\" denied the request: ",
@@ -400,7 +401,7 @@ async fn mutated_object_is_validated() {
 
 #[tokio::test]
 async fn plugin_additions_are_unowned_and_bump_generation() {
-    let grow: Act = |review| {
+    let grow: AdmitFn = |review| {
         review.warn("it grew");
         review.add_audit_annotation("size", "7");
         review.object_mut()["spec"]["replicas"] = 7.into();
@@ -426,11 +427,17 @@ async fn plugin_additions_are_unowned_and_bump_generation() {
     let managers = changed["metadata"]["managedFields"].to_string();
     assert!(managers.contains("f:x"), "{managers}");
     assert!(!managers.contains("f:grown"), "{managers}");
-    let own = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"annotations": {"grown": "no"}}});
+    let request_body = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"annotations": {"grown": "no"}}});
     let path = format!("{path}?fieldManager=other");
     let headers = [("content-type", "application/apply-patch+yaml")];
     let applied = cluster
-        .send(Some(rival), "PATCH", &path, &headers, own.to_string())
+        .send(
+            Some(rival),
+            "PATCH",
+            &path,
+            &headers,
+            request_body.to_string(),
+        )
         .await
         .ok();
     assert_eq!(applied["metadata"]["annotations"]["grown"], "no");
@@ -481,7 +488,7 @@ async fn every_write_reaches_plugins_with_dry_run_flag() {
         .call("DELETE", &dry(&one_pod), Value::Null)
         .await
         .ok();
-    let seen: Vec<String> = one
+    let calls: Vec<String> = one
         .calls()
         .iter()
         .map(|call| {
@@ -506,6 +513,6 @@ async fn every_write_reaches_plugins_with_dry_run_flag() {
         "Create pods/eviction p \"CreateOptions\"",
         "Delete pods/ p \"DeleteOptions\"",
     ];
-    assert_eq!(seen, expected);
+    assert_eq!(calls, expected);
     assert_eq!(cluster.replica.revision(), before);
 }

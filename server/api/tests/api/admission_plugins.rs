@@ -14,7 +14,7 @@ use trireme_model::status::Status;
 
 use crate::cluster::Cluster;
 
-pub type Act = fn(&mut Review<'_>) -> Result<(), Status>;
+pub type AdmitFn = fn(&mut Review<'_>) -> Result<(), Status>;
 
 /// A concurrent write: method, path and body. `POST` uses the name of the object under review, and `TAKE` creates
 /// another Service with its ClusterIP.
@@ -25,7 +25,7 @@ pub struct Hook {
     name: &'static str,
     pub scope: DecisionScope,
     pub delay: Duration,
-    act: Act,
+    admit_fn: AdmitFn,
     /// The recorded calls, in order.
     calls: Mutex<Vec<Value>>,
     /// Number of write attempts that reached the plugin.
@@ -36,12 +36,12 @@ pub struct Hook {
     api: OnceLock<Arc<Api>>,
 }
 
-pub fn hook(name: &'static str, act: Act) -> Hook {
+pub fn hook(name: &'static str, admit_fn: AdmitFn) -> Hook {
     Hook {
         name,
         scope: DecisionScope::Change,
         delay: Duration::ZERO,
-        act,
+        admit_fn,
         calls: Mutex::default(),
         attempts: Mutex::default(),
         conflicts: Mutex::default(),
@@ -142,13 +142,13 @@ impl ExternalPlugin for Hook {
             "options": review.options(),
         }));
         tokio::time::sleep(self.delay).await;
-        (self.act)(review)
+        (self.admit_fn)(review)
     }
 }
 
 /// Returns a plugin set that rejects every write by `admin`.
 pub fn rejecting_plugins() -> ExternalPlugins {
-    let reject: Act = |_| Err(Status::bad_request("never"));
+    let reject: AdmitFn = |_| Err(Status::bad_request("never"));
     ExternalPlugins {
         mutating: vec![Arc::new(hook("never", reject))],
         validating: Vec::new(),
@@ -181,7 +181,7 @@ pub fn patch(path: &str, body: Value) -> Write {
 pub struct Gate {
     pub entered: Semaphore,
     pub open: Semaphore,
-    pub left: Arc<Semaphore>,
+    pub exited: Arc<Semaphore>,
 }
 
 impl Gate {
@@ -189,7 +189,7 @@ impl Gate {
         Arc::new(Gate {
             entered: Semaphore::new(0),
             open: Semaphore::new(0),
-            left: Arc::new(Semaphore::new(0)),
+            exited: Arc::new(Semaphore::new(0)),
         })
     }
 }
@@ -213,7 +213,7 @@ impl ExternalPlugin for Gate {
     }
 
     async fn admit(&self, _: &mut Review<'_>) -> Result<(), Status> {
-        let _guard = ExitGuard(self.left.clone());
+        let _guard = ExitGuard(self.exited.clone());
         self.entered.add_permits(1);
         self.open.acquire().await.unwrap().forget();
         Ok(())

@@ -147,14 +147,14 @@ fn tunnel(mut request: Request<Incoming>, server: TlsAcceptor) -> MockResponse {
 
 /// Starts the mock node agent and returns its port. It runs until the handle is dropped.
 async fn node(server: TlsAcceptor) -> (u16, AbortOnDropHandle<()>) {
-    let (own, _) = tls("127.0.0.1", None);
+    let (node_tls, _) = tls("127.0.0.1", None);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let serving = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (own, server) = (own.clone(), server.clone());
+            let (node_tls, server) = (node_tls.clone(), server.clone());
             tokio::spawn(async move {
-                let Ok(stream) = own.accept(stream).await else {
+                let Ok(stream) = node_tls.accept(stream).await else {
                     return;
                 };
                 let service = service_fn(move |request| {
@@ -187,12 +187,12 @@ async fn cluster() -> (Cluster, AbortOnDropHandle<()>) {
     (cluster, AbortOnDropHandle::new(controller))
 }
 
-/// Polls a path until the response satisfies `wanted`.
-async fn poll_until(cluster: &Cluster, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+/// Polls a path until the response satisfies `predicate`.
+async fn poll_until(cluster: &Cluster, path: &str, predicate: impl Fn(&Value) -> bool) -> Value {
     let polling = async {
         loop {
             let response = cluster.get(path).await.body;
-            if wanted(&response) {
+            if predicate(&response) {
                 return response;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -265,12 +265,12 @@ async fn extension_api_server_serves_its_group() {
         .get(&format!("{TABS}/none"))
         .await
         .assert_error(404, "NotFound", "");
-    let own = cluster
+    let node_tls = cluster
         .api
         .fetch_from_group("example.com", "namespaces/default/tabs", &[]);
-    let own = own.await.unwrap().unwrap();
+    let node_tls = node_tls.await.unwrap().unwrap();
     assert_eq!(
-        own["items"][0]["metadata"]["name"],
+        node_tls["items"][0]["metadata"]["name"],
         "system:kube-aggregator"
     );
     assert_eq!(
@@ -290,11 +290,15 @@ async fn extension_api_server_serves_its_group() {
     assert_eq!(resources["resources"][0]["name"], "tabs");
     let index = cluster.get("/openapi/v3").await.ok();
     let url = index["paths"]["apis/example.com/v1"]["serverRelativeURL"].as_str();
-    let own = cluster.get(url.unwrap()).await.ok();
-    assert_eq!(own, json!({"openapi": "3.0.0"}));
-    let whole = cluster.get("/openapi/v2").await.ok();
-    assert!(whole["definitions"].get("com.example.Tab").is_some());
-    assert!(whole["definitions"].get("io.k8s.api.core.v1.Pod").is_some());
+    let node_tls = cluster.get(url.unwrap()).await.ok();
+    assert_eq!(node_tls, json!({"openapi": "3.0.0"}));
+    let merged = cluster.get("/openapi/v2").await.ok();
+    assert!(merged["definitions"].get("com.example.Tab").is_some());
+    assert!(
+        merged["definitions"]
+            .get("io.k8s.api.core.v1.Pod")
+            .is_some()
+    );
 
     // Aggregated requests go through flow control and are audited.
     let (lines, _) = crate::audit::enable_audit(&cluster, "- level: Metadata\n");
@@ -358,18 +362,18 @@ async fn each_served_group_has_an_api_service() {
         poll_until(&cluster, &of(name), has_reason("Local")).await;
     }
     let schema = json!({"type": "object"});
-    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+    let crd = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "tabs.example.com"}, "spec": {"group": "example.com", "scope": "Cluster",
         "names": {"plural": "tabs", "kind": "Tab"}, "versions": [
             {"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}});
-    cluster.create_crd(definition).await;
+    cluster.create_crd(crd).await;
     poll_until(&cluster, &of("v1.example.com"), has_reason("Local")).await;
 
-    let mut taken = api_service("");
-    taken["metadata"]["name"] = "v1.apps".into();
-    taken["spec"]["group"] = "apps".into();
-    taken["metadata"]["resourceVersion"] =
+    let mut built_in = api_service("");
+    built_in["metadata"]["name"] = "v1.apps".into();
+    built_in["spec"]["group"] = "apps".into();
+    built_in["metadata"]["resourceVersion"] =
         cluster.get(&of("v1.apps")).await.ok()["metadata"]["resourceVersion"].clone();
-    let rejected = cluster.call("PUT", &of("v1.apps"), taken).await;
+    let rejected = cluster.call("PUT", &of("v1.apps"), built_in).await;
     rejected.assert_error(422, "Invalid", "is built in and cannot be served");
 }

@@ -22,10 +22,10 @@ async fn with_tabs() -> Cluster {
         "share": {"type": "number", "format": "float", "multipleOf": 0.1},
         "values": {"x-kubernetes-preserve-unknown-fields": true}});
     let second = json!({"count": {"type": "integer"}, "newer": {"type": "string"}});
-    let definition = json!({"metadata": {"name": "tabs.example.com"}, "spec": {"group": "example.com", "scope": "Cluster",
+    let crd = json!({"metadata": {"name": "tabs.example.com"}, "spec": {"group": "example.com", "scope": "Cluster",
         "names": {"plural": "tabs", "kind": "Tab"}, "versions": [version("v1", first), version("v2", second)]}});
     let cluster = Cluster::start().await;
-    cluster.create_crd(definition).await;
+    cluster.create_crd(crd).await;
     cluster
 }
 
@@ -98,7 +98,7 @@ async fn merged_lists_are_in_kubernetes_order() {
         ("bx", "abxcdd", "abcddx"),
         ("ca", "bcadd", "bcdda"),
     ] {
-        for (how, wanted) in [
+        for (how, expected) in [
             ("strategic-merge-patch+json", patched),
             ("apply-patch+yaml", applied),
         ] {
@@ -107,7 +107,7 @@ async fn merged_lists_are_in_kubernetes_order() {
                 .as_array()
                 .unwrap();
             let found: String = all.iter().filter_map(|it| it["name"].as_str()).collect();
-            assert_eq!(found, wanted, "{how} of {names}");
+            assert_eq!(found, expected, "{how} of {names}");
         }
     }
 }
@@ -142,10 +142,10 @@ async fn server_side_apply_works_on_subresources() {
 #[tokio::test]
 async fn preconditions_apply_to_missing_objects_and_fields() {
     let cluster = Cluster::start().await;
-    let (path, mut gone) = (format!("{CONFIG_MAPS}/a"), config_map("a", "1"));
-    gone["metadata"]["uid"] = "u".into();
+    let (path, mut missing) = (format!("{CONFIG_MAPS}/a"), config_map("a", "1"));
+    missing["metadata"]["uid"] = "u".into();
     cluster
-        .apply(&path, "late", false, gone)
+        .apply(&path, "late", false, missing)
         .await
         .assert_error(409, "Conflict", "uid mismatch");
     cluster
@@ -168,7 +168,7 @@ async fn preconditions_apply_to_missing_objects_and_fields() {
 async fn custom_resource_numbers_are_normalized_and_range_checked() {
     let cluster = with_tabs().await;
     let path = format!("{TABS}/a");
-    for (field, value, kept) in [
+    for (field, value, expected_value) in [
         ("count", json!(2.0), json!(2)),
         ("share", json!(0.3), json!(0.3)),
         (
@@ -181,7 +181,7 @@ async fn custom_resource_numbers_are_normalized_and_range_checked() {
             .apply(&path, "me", false, tab(field, value))
             .await
             .ok();
-        assert_eq!(created[field], kept);
+        assert_eq!(created[field], expected_value);
     }
     for (field, value, message) in [
         ("count", json!(1_u64 << 31), "with format int32"),
@@ -273,16 +273,17 @@ async fn reviews_are_validated_like_objects() {
 async fn kind_specific_quirks_match_kubernetes() {
     let cluster = Cluster::start().await;
     cluster.call("POST", PODS, pod("a")).await.ok();
-    let visitor = json!({"spec": {"ephemeralContainers": [{"name": "look", "image": "hello:1"}]}});
-    let visited = cluster
+    let ephemeral_patch =
+        json!({"spec": {"ephemeralContainers": [{"name": "look", "image": "hello:1"}]}});
+    let patched = cluster
         .patch(
             &format!("{PODS}/a/ephemeralcontainers"),
             "merge-patch+json",
-            visitor,
+            ephemeral_patch,
         )
         .await
         .ok();
-    assert_eq!(visited["metadata"]["generation"], 2);
+    assert_eq!(patched["metadata"]["generation"], 2);
 
     let mut job =
         json!({"metadata": {"name": "a"}, "spec": {"template": {"spec": pod("a")["spec"]}}});

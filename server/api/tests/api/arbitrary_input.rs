@@ -83,12 +83,12 @@ async fn arbitrary_input_never_causes_a_server_error() {
         .await
         .ok();
     let (paths, bodies) = (paths(), bodies());
-    let is_there = |path: &&String| path.starts_with(PODS) || path.starts_with(DEPLOYMENTS);
-    let there: Vec<String> = paths.iter().filter(is_there).cloned().collect();
-    let (mut accepted, mut wrong) = (0, Vec::new());
+    let exists = |path: &&String| path.starts_with(PODS) || path.starts_with(DEPLOYMENTS);
+    let existing: Vec<String> = paths.iter().filter(exists).cloned().collect();
+    let (mut accepted, mut failures) = (0, Vec::new());
     for seed in 0..ROUNDS {
         let random = &mut SmallRng::seed_from_u64(seed);
-        let among = if seed % 2 == 0 { &paths } else { &there };
+        let among = if seed % 2 == 0 { &paths } else { &existing };
         let path = format!(
             "{}?dryRun=All&fieldManager=a",
             among.choose(random).unwrap()
@@ -111,12 +111,12 @@ async fn arbitrary_input_never_causes_a_server_error() {
             200..300 => accepted += 1,
             400..500
                 if response.body["kind"] == "Status" && response.body["code"] == response.code => {}
-            code => wrong.push(format!(
+            code => failures.push(format!(
                 "seed {seed}: {method} {path}: {code} {}",
                 response.body
             )),
         }
     }
-    assert_eq!(wrong, [""; 0]);
+    assert_eq!(failures, [""; 0]);
     assert!(accepted > 20, "only {accepted} requests passed all checks");
 }

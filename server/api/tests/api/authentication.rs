@@ -62,24 +62,24 @@ async fn csr_approval_and_signing_require_permission() {
         "Forbidden",
         "use of kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed",
     );
-    let mut wrong = request("wrong", "red");
-    wrong["spec"]["request"] = STANDARD.encode("x").into();
-    let rejected = cluster.call("POST", REQUESTS, wrong.clone()).await;
+    let mut invalid = request("wrong", "red");
+    invalid["spec"]["request"] = STANDARD.encode("x").into();
+    let rejected = cluster.call("POST", REQUESTS, invalid.clone()).await;
     rejected.assert_error(422, "Invalid", "PEM block type must be CERTIFICATE REQUEST");
-    wrong["spec"]["signerName"] = "kubernetes.io/legacy-unknown".into();
-    let rejected = cluster.call("POST", REQUESTS, wrong).await;
+    invalid["spec"]["signerName"] = "kubernetes.io/legacy-unknown".into();
+    let rejected = cluster.call("POST", REQUESTS, invalid).await;
     rejected.assert_error(422, "Invalid", "the legacy signerName is not allowed");
 
     let approval = format!("{REQUESTS}/eve/approval");
     let mut approved = created.clone();
     approved["status"]["conditions"] =
         json!([{"type": "Approved", "status": "True", "reason": "Known"}]);
-    let boss = Identity::new("boss", [""; 0]);
+    let approver = Identity::new("boss", [""; 0]);
     let decide = json!([{"apiGroups": ["certificates.k8s.io"], "verbs": ["update"],
         "resources": ["certificatesigningrequests/approval"]}]);
     grant(&cluster, "boss", decide).await;
     let rejected = cluster
-        .as_user(&boss, "PUT", &approval, approved.clone())
+        .as_user(&approver, "PUT", &approval, approved.clone())
         .await;
     rejected.assert_error(
         403,
@@ -92,7 +92,7 @@ async fn csr_approval_and_signing_require_permission() {
     let both = json!({"subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "boss"}]});
     let path = format!("{BINDINGS}/approver");
     cluster.patch(&path, "merge-patch+json", both).await.ok();
-    let decided = cluster.as_user(&boss, "PUT", &approval, approved).await;
+    let decided = cluster.as_user(&approver, "PUT", &approval, approved).await;
     let decided = decided.ok();
     let condition = &decided["status"]["conditions"][0];
     assert!(condition["lastUpdateTime"].is_string(), "{condition}");
@@ -121,8 +121,10 @@ async fn csr_approval_and_signing_require_permission() {
         "Invalid",
         "may not modify existing certificate content",
     );
-    let own = cluster.as_user(&boss, "PUT", &status, issued.clone()).await;
-    own.assert_error(403, "Forbidden", "certificatesigningrequests/status");
+    let denied = cluster
+        .as_user(&approver, "PUT", &status, issued.clone())
+        .await;
+    denied.assert_error(403, "Forbidden", "certificatesigningrequests/status");
     let table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
     let shown = cluster
         .send(Some(admin()), "GET", REQUESTS, &table, "")
@@ -185,20 +187,20 @@ async fn each_impersonated_attribute_needs_permission() {
         {"apiGroups": ["authentication.k8s.io"], "verbs": ["impersonate"], "resources": ["userextras/team"],
             "resourceNames": ["red"]}]);
     grant(&cluster, "boss", rules).await;
-    let boss = || Some(Identity::new("boss", [""; 0]));
+    let approver = || Some(Identity::new("boss", [""; 0]));
     let eve = ("impersonate-user", "eve");
     let red = ("impersonate-extra-team", "red");
-    let becomes = whoami(&cluster, &[eve, red], boss()).await.ok();
+    let becomes = whoami(&cluster, &[eve, red], approver()).await.ok();
     let info = &becomes["status"]["userInfo"];
     assert_eq!(info["username"], "eve");
     assert_eq!(info["extra"], json!({"team": ["red"]}));
-    for (other, words) in [
+    for (other, message) in [
         (("impersonate-extra-team", "blue"), "userextras/team"),
         (("impersonate-group", "a"), "resource \"groups\""),
         (("impersonate-uid", "1"), "resource \"uids\""),
     ] {
-        let rejected = whoami(&cluster, &[eve, other], boss()).await;
-        rejected.assert_error(403, "Forbidden", words);
+        let rejected = whoami(&cluster, &[eve, other], approver()).await;
+        rejected.assert_error(403, "Forbidden", message);
     }
     let uid = ("impersonate-uid", "1");
     let all = whoami(&cluster, &[eve, uid], Some(admin())).await.ok();
@@ -259,7 +261,7 @@ async fn issuer() -> Issuer {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
     let keys = Arc::new(Mutex::new(Vec::new()));
-    let (own, shown) = (url.clone(), keys.clone());
+    let (denied, shown) = (url.clone(), keys.clone());
     let server = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(stream) = acceptor.accept(stream).await else {
@@ -268,7 +270,7 @@ async fn issuer() -> Issuer {
             let service = hyper::service::service_fn(|request: Request<Incoming>| {
                 let answer = match request.uri().path() {
                     "/keys" => json!({"keys": *shown.lock().unwrap()}),
-                    _ => json!({"issuer": own, "jwks_uri": format!("{own}/keys")}),
+                    _ => json!({"issuer": denied, "jwks_uri": format!("{denied}/keys")}),
                 };
                 let body = Full::new(Bytes::from(answer.to_string()));
                 async move { Ok::<_, Infallible>(Response::new(body)) }
@@ -320,11 +322,11 @@ async fn oidc_tokens_authenticate_users() {
     closed.assert_error(401, "Unauthorized", "");
 
     // An invalid configuration changes nothing.
-    let mut wrong = file.clone();
-    wrong["jwt"][0]["issuer"]["audiences"] = json!([]);
+    let mut invalid = file.clone();
+    invalid["jwt"][0]["issuer"]["audiences"] = json!([]);
     let errors = cluster
         .api
-        .set_authentication_config(&wrong.to_string())
+        .set_authentication_config(&invalid.to_string())
         .unwrap_err()
         .errors;
     assert!(

@@ -255,8 +255,10 @@ async fn access_reviews_report_permissions() {
         .await
         .ok();
     let reviews = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
-    let ask = |verb: &str| json!({"spec": {"resourceAttributes": {"verb": verb, "resource": "pods", "namespace": "default"}}});
-    let response = cluster.as_user(&eve, "POST", reviews, ask("list")).await;
+    let review_for = |verb: &str| json!({"spec": {"resourceAttributes": {"verb": verb, "resource": "pods", "namespace": "default"}}});
+    let response = cluster
+        .as_user(&eve, "POST", reviews, review_for("list"))
+        .await;
     assert_eq!(response.code, 201);
     assert_eq!(response.body["status"]["allowed"], true);
     assert!(
@@ -267,7 +269,7 @@ async fn access_reviews_report_permissions() {
     );
     assert_eq!(
         cluster
-            .as_user(&eve, "POST", reviews, ask("delete"))
+            .as_user(&eve, "POST", reviews, review_for("delete"))
             .await
             .ok()["status"]["allowed"],
         false
@@ -304,11 +306,14 @@ async fn access_reviews_report_permissions() {
         .await
         .ok();
     assert!(rules["status"]["resourceRules"].as_array().unwrap().len() > 3);
-    let who = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
-    let who = cluster.as_user(&eve, "POST", who, json!({})).await.ok();
-    assert_eq!(who["status"]["userInfo"]["username"], "eve");
+    let self_review = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
+    let self_review = cluster
+        .as_user(&eve, "POST", self_review, json!({}))
+        .await
+        .ok();
+    assert_eq!(self_review["status"]["userInfo"]["username"], "eve");
     assert_eq!(
-        who["status"]["userInfo"]["groups"],
+        self_review["status"]["userInfo"]["groups"],
         json!(["system:authenticated"])
     );
 }
@@ -345,9 +350,9 @@ async fn service_account_token_is_valid_until_account_is_deleted() {
         .call("POST", accounts, json!({"metadata": {"name": "robot"}}))
         .await
         .ok();
-    let wanted = json!({"spec": {"audiences": [], "expirationSeconds": 3600}});
+    let token_request = json!({"spec": {"audiences": [], "expirationSeconds": 3600}});
     let response = cluster
-        .call("POST", &format!("{accounts}/robot/token"), wanted)
+        .call("POST", &format!("{accounts}/robot/token"), token_request)
         .await;
     assert_eq!(response.code, 201);
     let token = response.body["status"]["token"]

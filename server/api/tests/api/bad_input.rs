@@ -562,7 +562,7 @@ async fn bad_input_gets_kubernetes_errors_and_changes_nothing() {
         .await
         .ok();
     let before = cluster.replica.revision();
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for case in cases() {
         let headers = [
             ("content-type", case.content_type),
@@ -573,20 +573,20 @@ async fn bad_input_gets_kubernetes_errors_and_changes_nothing() {
             .await;
         let reason = response.body["reason"].as_str().unwrap_or("").to_owned();
         let message = response.body["message"].as_str().unwrap_or("").to_owned();
-        let right =
+        let is_expected =
             response.code == case.code && reason == case.reason && message.contains(case.message);
-        if !right || response.body["kind"] != "Status" {
-            wrong.push(format!(
+        if !is_expected || response.body["kind"] != "Status" {
+            failures.push(format!(
                 "{}: {} {reason} {message:?}",
                 case.name, response.code
             ));
         }
     }
     assert!(
-        wrong.is_empty(),
+        failures.is_empty(),
         "{} cases failed:\n{}",
-        wrong.len(),
-        wrong.join("\n")
+        failures.len(),
+        failures.join("\n")
     );
     assert_eq!(
         cluster.replica.revision(),

@@ -18,14 +18,14 @@ struct Webhook {
 }
 
 /// Converts between `size` in v1 and `replicas` in v2.
-fn convert(mut object: Value, wanted: &str) -> Value {
-    let (from, to) = match wanted.ends_with("v2") {
+fn convert(mut object: Value, desired_version: &str) -> Value {
+    let (from, to) = match desired_version.ends_with("v2") {
         true => ("size", "replicas"),
         false => ("replicas", "size"),
     };
     let value = object["spec"][from].take();
     object["spec"] = json!({ to: value });
-    object["apiVersion"] = wanted.into();
+    object["apiVersion"] = desired_version.into();
     object
 }
 
@@ -33,14 +33,14 @@ fn respond(review: &Value, calls: &Mutex<Vec<usize>>) -> Value {
     let request = &review["request"];
     let objects = request["objects"].as_array().unwrap();
     calls.lock().unwrap().push(objects.len());
-    let wanted = request["desiredAPIVersion"].as_str().unwrap();
+    let desired_version = request["desiredAPIVersion"].as_str().unwrap();
     let result = match objects.iter().any(|it| it["metadata"]["name"] == "odd") {
         true => json!({"status": "Failure", "message": "no odd ones"}),
         false => json!({"status": "Success"}),
     };
     let objects: Vec<Value> = objects
         .iter()
-        .map(|object| convert(object.clone(), wanted))
+        .map(|object| convert(object.clone(), desired_version))
         .collect();
     json!({"apiVersion": review["apiVersion"], "kind": "ConversionReview",
         "response": {"uid": request["uid"], "result": result, "convertedObjects": objects}})
@@ -57,7 +57,7 @@ async fn webhook() -> Webhook {
     }
 }
 
-fn definition(config: &Value) -> Value {
+fn crd(config: &Value) -> Value {
     let version = |name: &str, field: &str, storage: bool| {
         let spec = json!({"type": "object", "properties": {field: {"type": "integer"}}});
         json!({"name": name, "served": true, "storage": storage,
@@ -79,7 +79,7 @@ fn tab(name: &str, size: i64) -> Value {
 async fn a_webhook_converts_all_objects_of_a_list_at_once() {
     let cluster = Cluster::start().await;
     let webhook = webhook().await;
-    cluster.create_crd(definition(&webhook.config)).await;
+    cluster.create_crd(crd(&webhook.config)).await;
     for (name, size) in [("a", 1), ("b", 2), ("c", 3)] {
         cluster.call("POST", OLD, tab(name, size)).await.ok();
     }
@@ -96,7 +96,7 @@ async fn a_webhook_converts_all_objects_of_a_list_at_once() {
 async fn writes_and_watches_use_the_requested_version() {
     let cluster = Cluster::start().await;
     let webhook = webhook().await;
-    cluster.create_crd(definition(&webhook.config)).await;
+    cluster.create_crd(crd(&webhook.config)).await;
     let mut watch = cluster.watch(&format!("{NEW}?watch=true")).await;
     cluster.call("POST", OLD, tab("a", 1)).await.ok();
     let (event, seen) = watch.next().await.unwrap();
@@ -118,7 +118,7 @@ async fn writes_and_watches_use_the_requested_version() {
 async fn webhook_failure_message_is_returned() {
     let cluster = Cluster::start().await;
     let webhook = webhook().await;
-    cluster.create_crd(definition(&webhook.config)).await;
+    cluster.create_crd(crd(&webhook.config)).await;
     cluster.call("POST", OLD, tab("odd", 1)).await.ok();
     let failed = cluster.get(&format!("{NEW}/odd")).await;
     let message = "conversion webhook for example.com/v1, Kind=Tab failed: no odd ones";
@@ -136,7 +136,7 @@ async fn only_the_configured_ca_bundle_is_trusted() {
     let (one, other) = (webhook().await, webhook().await);
     let mut config = one.config.clone();
     config["caBundle"] = other.config["caBundle"].clone();
-    cluster.create_crd(definition(&config)).await;
+    cluster.create_crd(crd(&config)).await;
     cluster.call("POST", OLD, tab("a", 1)).await.ok();
     let failed = cluster.get(&format!("{NEW}/a")).await;
     failed.assert_error(500, "", "Kind=Tab failed: Post \"https://127.0.0.1:");

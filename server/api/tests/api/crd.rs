@@ -56,9 +56,9 @@ impl Cluster {
 async fn kind_is_served_while_its_crd_exists() {
     let cluster = Cluster::start().await;
     cluster.get(TABS).await.assert_error(404, "NotFound", "");
-    let mut wrong = definition();
-    wrong["spec"]["versions"][0]["schema"] = json!({"openAPIV3Schema": {"type": "array"}});
-    cluster.call("POST", CRDS, wrong).await.assert_error(
+    let mut invalid = definition();
+    invalid["spec"]["versions"][0]["schema"] = json!({"openAPIV3Schema": {"type": "array"}});
+    cluster.call("POST", CRDS, invalid).await.assert_error(
         422,
         "Invalid",
         "must be object at the root",
@@ -232,8 +232,11 @@ async fn status_scale_and_list_items_have_separate_owners() {
     let found = cluster.get(&scale).await.ok();
     assert_eq!(found["spec"], json!({"replicas": 1}));
     assert_eq!(found["status"], json!({"replicas": 1, "selector": "app=a"}));
-    let wanted = json!({"spec": {"replicas": 4}});
-    cluster.patch(&scale, "merge-patch+json", wanted).await.ok();
+    let scale_patch = json!({"spec": {"replicas": 4}});
+    cluster
+        .patch(&scale, "merge-patch+json", scale_patch)
+        .await
+        .ok();
     assert_eq!(cluster.get(&path).await.ok()["spec"]["size"], 4);
 }
 

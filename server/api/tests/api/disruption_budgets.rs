@@ -54,9 +54,9 @@ async fn concurrent_evictions_cannot_exceed_the_budget() {
     assert_eq!(codes, [201, 429, 429]);
     let budget = cluster.get(&format!("{BUDGETS}/web")).await.ok();
     assert_eq!(budget["status"]["disruptionsAllowed"], 0);
-    let named = budget["status"]["disruptedPods"].as_object().unwrap();
-    let evicted = named.keys().next().unwrap();
-    assert_eq!(named.len(), 1);
+    let disrupted_pods = budget["status"]["disruptedPods"].as_object().unwrap();
+    let evicted = disrupted_pods.keys().next().unwrap();
+    assert_eq!(disrupted_pods.len(), 1);
     // The evicted pod terminates gracefully and has the `DisruptionTarget` condition.
     let evicted = cluster.get(&format!("{PODS}/{evicted}")).await.ok();
     assert!(evicted["metadata"]["deletionTimestamp"].is_string());

@@ -13,12 +13,12 @@ const SLICES: &str = "/apis/resource.k8s.io/v1/resourceslices";
 const MERGE: &str = "merge-patch+json";
 
 fn collection(kind: &Kind) -> String {
-    let within = if kind.is_namespaced() {
+    let namespace_path = if kind.is_namespaced() {
         "/namespaces/default"
     } else {
         ""
     };
-    format!("{GROUP}{within}/{}", kind.plural())
+    format!("{GROUP}{namespace_path}/{}", kind.plural())
 }
 
 fn named(name: &str, spec: Value) -> Value {
@@ -61,7 +61,7 @@ async fn expect_event(watches: &mut [WatchEvents], event: &str) {
 }
 
 /// Sets one field of an object or its status, using the given patch type or `PUT`.
-async fn change(cluster: &Cluster, path: &str, way: &str, pointer: &str, value: &Value) {
+async fn change(cluster: &Cluster, path: &str, write_method: &str, pointer: &str, value: &Value) {
     let old = cluster.get(path).await.ok();
     let fields = pointer[1..].rsplit('/');
     let mut part = fields.fold(value.clone(), |inner, field| json!({field: inner}));
@@ -71,31 +71,39 @@ async fn change(cluster: &Cluster, path: &str, way: &str, pointer: &str, value: 
     meta::set_name(&mut part, meta::name(&old));
     meta::set_uid(&mut part, meta::uid(&old));
     let path = format!("{path}?fieldValidation=Strict");
-    let new = match way {
+    let new = match write_method {
         "PUT" => {
             cluster
-                .call(way, &path, patch::merge(&old, &part).unwrap())
+                .call(write_method, &path, patch::merge(&old, &part).unwrap())
                 .await
         }
         "json-patch+json" => {
             cluster
                 .patch(
                     &path,
-                    way,
+                    write_method,
                     json!([{"op": "add", "path": pointer, "value": value}]),
                 )
                 .await
         }
         "apply-patch+yaml" => {
             cluster
-                .patch(&format!("{path}&fieldManager=test&force=true"), way, part)
+                .patch(
+                    &format!("{path}&fieldManager=test&force=true"),
+                    write_method,
+                    part,
+                )
                 .await
         }
-        _ => cluster.patch(&path, way, part).await,
+        _ => cluster.patch(&path, write_method, part).await,
     }
     .ok();
-    assert!(version(&new) > version(&old), "{way} {path}");
-    assert_ne!(new.pointer(pointer), old.pointer(pointer), "{way} {path}");
+    assert!(version(&new) > version(&old), "{write_method} {path}");
+    assert_ne!(
+        new.pointer(pointer),
+        old.pointer(pointer),
+        "{write_method} {path}"
+    );
 }
 
 #[tokio::test]
@@ -137,14 +145,14 @@ async fn every_kind_supports_all_write_methods_and_watch() {
                 .any(|it| it["name"] == kind.plural())
         );
         let all = collection(kind);
-        let own = format!("{all}/x");
+        let object_path = format!("{all}/x");
         let lists = [all.clone(), format!("{GROUP}/{}", kind.plural())]
             .map(|it| it + "?labelSelector=test%3Dyes");
         let mut watches = Vec::new();
         for list in &lists {
             watches.push(cluster.watch(&format!("{list}&watch=true")).await);
         }
-        for way in [
+        for write_method in [
             "PUT",
             "strategic-merge-patch+json",
             "apply-patch+yaml",
@@ -160,13 +168,13 @@ async fn every_kind_supports_all_write_methods_and_watch() {
                 .await
                 .ok();
             expect_event(&mut watches, "ADDED").await;
-            change(&cluster, &own, way, pointer, &value).await;
+            change(&cluster, &object_path, write_method, pointer, &value).await;
             expect_event(&mut watches, "MODIFIED").await;
             if kind == kinds::RESOURCE_CLAIM {
                 change(
                     &cluster,
-                    &format!("{own}/status"),
-                    way,
+                    &format!("{object_path}/status"),
+                    write_method,
                     "/status/allocation",
                     &json!({}),
                 )
@@ -185,13 +193,17 @@ async fn every_kind_supports_all_write_methods_and_watch() {
             cluster
                 .call(
                     "DELETE",
-                    if way == "PUT" { &lists[0] } else { &own },
+                    if write_method == "PUT" {
+                        &lists[0]
+                    } else {
+                        &object_path
+                    },
                     Value::Null,
                 )
                 .await
                 .ok();
             expect_event(&mut watches, "DELETED").await;
-            assert_eq!(cluster.get(&own).await.code, 404);
+            assert_eq!(cluster.get(&object_path).await.code, 404);
         }
     }
 }
@@ -306,7 +318,7 @@ fn selectors_see_attributes_and_capacities_by_domain() {
         "a.io",
         &json!({"attributes": attributes, "capacity": {"memory": {"value": "80Gi"}}}),
     );
-    for (expression, wanted) in [
+    for (expression, expected) in [
         (
             "device.driver == 'a.io' && !device.allowMultipleAllocations",
             Ok(true),
@@ -344,7 +356,7 @@ fn selectors_see_attributes_and_capacities_by_domain() {
                 .matches(&device)
                 .0
                 .map_err(|error| error.to_string()),
-            wanted.map_err(str::to_owned),
+            expected.map_err(str::to_owned),
             "{expression}"
         );
     }

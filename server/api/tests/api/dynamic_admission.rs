@@ -207,20 +207,20 @@ async fn node_heartbeats_bypass_unresponsive_webhook() {
 async fn namespace_cleanup_bypasses_unresponsive_webhook() {
     let cluster = Cluster::start().await;
     let server = Server::start(|_| None).await;
-    let space = "/api/v1/namespaces/old";
+    let namespace = "/api/v1/namespaces/old";
     let body = json!({"metadata": {"name": "old"}});
     cluster.call("POST", "/api/v1/namespaces", body).await.ok();
-    let maps = format!("{space}/configmaps");
+    let maps = format!("{namespace}/configmaps");
     cluster.call("POST", &maps, map("a")).await.ok();
     let deletions = webhook(&server, |it| {
         it["rules"][0]["operations"] = json!(["DELETE"])
     });
     register(&cluster, VALIDATING, vec![deletions]).await;
-    cluster.call("DELETE", space, Value::Null).await.ok();
-    let own = Identity::new("system:apiserver", [MASTERS]);
+    cluster.call("DELETE", namespace, Value::Null).await.ok();
+    let system_identity = Identity::new("system:apiserver", [MASTERS]);
     let map = format!("{maps}/a");
     cluster
-        .as_user(&own, "DELETE", &map, Value::Null)
+        .as_user(&system_identity, "DELETE", &map, Value::Null)
         .await
         .ok();
 }
@@ -247,11 +247,11 @@ async fn webhook_receives_the_version_in_its_rules() {
     let cluster = Cluster::start().await;
     let server = Server::start(|review| {
         let request = &review["request"];
-        let known = request["object"]["apiVersion"] == "autoscaling/v2"
+        let is_expected = request["object"]["apiVersion"] == "autoscaling/v2"
             && request["requestKind"]["version"] == "v1"
             && request["resource"]["version"] == "v2";
         let path = "/spec/maxReplicas";
-        match known {
+        match is_expected {
             true => patched(
                 &review,
                 json!([{"op": "replace", "path": path, "value": 7}]),
@@ -293,15 +293,19 @@ async fn policy(cluster: &Cluster, kind: &str, mut spec: Value, binding: Value) 
 #[tokio::test]
 async fn validating_policy_uses_its_params() {
     let cluster = Cluster::start().await;
-    let mut most = map("most");
-    most["data"] = json!({"fields": "1"});
-    let spaces = "/api/v1/namespaces";
+    let mut params = map("most");
+    params["data"] = json!({"fields": "1"});
+    let namespaces = "/api/v1/namespaces";
     cluster
-        .call("POST", spaces, json!({"metadata": {"name": "settings"}}))
+        .call(
+            "POST",
+            namespaces,
+            json!({"metadata": {"name": "settings"}}),
+        )
         .await
         .ok();
     cluster
-        .call("POST", &format!("{spaces}/settings/configmaps"), most)
+        .call("POST", &format!("{namespaces}/settings/configmaps"), params)
         .await
         .ok();
     let spec = json!({"paramKind": {"apiVersion": "v1", "kind": "ConfigMap"}, "validations": [
@@ -373,8 +377,8 @@ async fn connect_requests_pass_through_webhooks() {
     let cluster = Cluster::start().await;
     let server = Server::start(|review| {
         let request = &review["request"];
-        let known = request["operation"] == "CONNECT" && request["kind"]["kind"] == "ServiceProxyOptions";
-        respond(&review, json!({"allowed": false, "status": {"message": if known { "no entry" } else { "what?" }}}))
+        let is_expected = request["operation"] == "CONNECT" && request["kind"]["kind"] == "ServiceProxyOptions";
+        respond(&review, json!({"allowed": false, "status": {"message": if is_expected { "no entry" } else { "what?" }}}))
     })
     .await;
     let entry = webhook(&server, |it| {

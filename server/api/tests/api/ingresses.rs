@@ -63,7 +63,7 @@ async fn dangling_references_produce_warnings() {
     let created = cluster.call("POST", INGRESSES, manifest.clone()).await;
     let actual = warnings(&created);
     created.ok();
-    let wanted = [
+    let expected = [
         "IngressClass 'nginx' not found: the built-in gateway serves this Ingress",
         "unsupported annotations have no effect: nginx.ingress.kubernetes.io/proxy-body-size\"",
         "spec.rules[0].http.paths[0].path: '/a(' matches no request: unclosed group",
@@ -72,11 +72,11 @@ async fn dangling_references_produce_warnings() {
         "spec.rules[0].http.paths[3].backend.service: Service 'gone' not found",
         "spec.tls[0].secretName: Secret 'lost' with the TLS certificate not found",
     ];
-    assert_eq!(actual.len(), wanted.len(), "{actual:#?}");
-    for (actual, wanted) in actual.iter().zip(wanted) {
+    assert_eq!(actual.len(), expected.len(), "{actual:#?}");
+    for (actual, expected) in actual.iter().zip(expected) {
         assert!(
-            actual.contains(wanted),
-            "{actual} does not contain {wanted}"
+            actual.contains(expected),
+            "{actual} does not contain {expected}"
         );
     }
     // An Ingress served by another controller gets no warnings.
@@ -213,9 +213,9 @@ async fn admission_records_when_a_host_was_claimed() {
         .call("POST", INGRESSES, for_hosts("b", &["old.test", "new.test"]))
         .await
         .ok();
-    let wanted =
+    let expected =
         json!([{"host": "new.test", "revision": added}, {"host": "old.test", "revision": created}]);
-    assert_eq!(annotation(&cluster, &b, CLAIMS).await, wanted);
+    assert_eq!(annotation(&cluster, &b, CLAIMS).await, expected);
 
     let hosts: Vec<String> = (0..=4096).map(|it| format!("h{it}.test")).collect();
     let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();

@@ -63,8 +63,8 @@ async fn pages_are_consistent_under_concurrent_writes() {
         next = self::token(&page);
         round += 1;
     }
-    let wanted: Vec<String> = (0..10).map(|index| format!("c{index}")).collect();
-    assert_eq!(seen, wanted);
+    let expected: Vec<String> = (0..10).map(|index| format!("c{index}")).collect();
+    assert_eq!(seen, expected);
 }
 
 #[tokio::test]

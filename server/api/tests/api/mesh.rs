@@ -156,20 +156,20 @@ async fn deprecated_fields_are_converted_with_a_warning() {
         ]
     );
     let item = format!("{}/b", path("v1alpha3", "destinationrules"));
-    let wanted = |errors: i64| {
+    let expected = |errors: i64| {
         json!({
             "connectionPool": {"tcp": {"maxConnections": 1}},
             "outlierDetection": {"consecutive5xxErrors": errors, "interval": "1s"},
         })
     };
-    assert_eq!(created.body["spec"]["trafficPolicy"], wanted(1));
+    assert_eq!(created.body["spec"]["trafficPolicy"], expected(1));
     // A write that uses the deprecated field replaces the value stored in the current one.
     let patch = json!({"spec": {"trafficPolicy": {"outlierDetection": {"consecutiveErrors": 3}}}});
     let patched = cluster.patch(&item, "merge-patch+json", patch).await;
     assert_eq!(warnings(&patched).len(), 1);
-    assert_eq!(patched.ok()["spec"]["trafficPolicy"], wanted(3));
+    assert_eq!(patched.ok()["spec"]["trafficPolicy"], expected(3));
     let applied = cluster.apply(&item, "k", true, rule(5)).await;
-    assert_eq!(applied.ok()["spec"]["trafficPolicy"], wanted(5));
+    assert_eq!(applied.ok()["spec"]["trafficPolicy"], expected(5));
     // Repeating the apply is a no-op.
     let before = cluster.replica.revision();
     cluster.apply(&item, "k", true, rule(5)).await.ok();
@@ -472,9 +472,9 @@ async fn mesh_token_is_valid_only_for_xds() {
         .call("POST", accounts, json!({"metadata": {"name": "web"}}))
         .await
         .ok();
-    let wanted = json!({"spec": {"audiences": ["istio-ca"], "expirationSeconds": 3600}});
+    let expected = json!({"spec": {"audiences": ["istio-ca"], "expirationSeconds": 3600}});
     let response = cluster
-        .call("POST", &format!("{accounts}/web/token"), wanted)
+        .call("POST", &format!("{accounts}/web/token"), expected)
         .await
         .ok();
     let bearer = format!("Bearer {}", response["status"]["token"].as_str().unwrap());

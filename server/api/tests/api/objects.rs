@@ -33,15 +33,15 @@ async fn create_get_update_and_delete() {
         .await
         .assert_error(409, "Conflict", "modified");
 
-    let gone = cluster
+    let deleted = cluster
         .call("DELETE", &format!("{CONFIG_MAPS}/a"), Value::Null)
         .await
         .ok();
     assert_eq!(
-        (gone["kind"].as_str(), gone["status"].as_str()),
+        (deleted["kind"].as_str(), deleted["status"].as_str()),
         (Some("Status"), Some("Success"))
     );
-    assert_eq!(gone["details"]["uid"], changed["metadata"]["uid"]);
+    assert_eq!(deleted["details"]["uid"], changed["metadata"]["uid"]);
     assert_eq!(cluster.get(&format!("{CONFIG_MAPS}/a")).await.code, 404);
 }
 
@@ -99,9 +99,9 @@ async fn dry_run_returns_result_without_persisting() {
         .await
         .ok();
     assert_eq!(created["spec"]["serviceAccountName"], "default");
-    let there = format!("{CONFIG_MAPS}/there?dryRun=All");
+    let existing = format!("{CONFIG_MAPS}/there?dryRun=All");
     let patched = cluster
-        .patch(&there, "merge-patch+json", json!({"data": {"key": "2"}}))
+        .patch(&existing, "merge-patch+json", json!({"data": {"key": "2"}}))
         .await
         .ok();
     assert_eq!(patched["data"]["key"], "2");
@@ -113,7 +113,7 @@ async fn dry_run_returns_result_without_persisting() {
         )
         .await
         .assert_error(409, "AlreadyExists", "");
-    cluster.call("DELETE", &there, Value::Null).await.ok();
+    cluster.call("DELETE", &existing, Value::Null).await.ok();
     cluster
         .call(
             "DELETE",
@@ -242,8 +242,8 @@ async fn apply_creates_updates_and_detects_conflicts() {
     assert_eq!(forced["data"]["key"], "2");
     let mut without = config_map("a", "2");
     without.as_object_mut().unwrap().remove("data");
-    let left = cluster.apply(&path, "two", false, without).await.ok();
-    assert!(left.get("data").is_none(), "{left}");
+    let remaining = cluster.apply(&path, "two", false, without).await.ok();
+    assert!(remaining.get("data").is_none(), "{remaining}");
 }
 
 #[tokio::test]
@@ -363,11 +363,11 @@ async fn scheduled_pods_are_deleted_gracefully() {
         .await
         .ok();
     assert_eq!(shorter["metadata"]["deletionGracePeriodSeconds"], 3);
-    let gone = cluster
+    let deleted = cluster
         .call("DELETE", &path, json!({"gracePeriodSeconds": 0}))
         .await
         .ok();
-    assert_eq!(gone["metadata"]["name"], "a");
+    assert_eq!(deleted["metadata"]["name"], "a");
     assert_eq!(cluster.get(&path).await.code, 404);
 
     cluster.call("POST", PODS, pod("e")).await.ok();
@@ -529,9 +529,9 @@ async fn delete_collection_honours_selectors() {
     let path = format!("{CONFIG_MAPS}?labelSelector=keep=no");
     let deleted = cluster.call("DELETE", &path, Value::Null).await.ok();
     assert_eq!(deleted["items"].as_array().unwrap().len(), 2);
-    let left = cluster.get(CONFIG_MAPS).await.ok();
-    assert_eq!(left["items"].as_array().unwrap().len(), 1);
-    assert_eq!(left["items"][0]["metadata"]["name"], "b");
+    let remaining = cluster.get(CONFIG_MAPS).await.ok();
+    assert_eq!(remaining["items"].as_array().unwrap().len(), 1);
+    assert_eq!(remaining["items"][0]["metadata"]["name"], "b");
 }
 
 #[tokio::test]
@@ -564,11 +564,11 @@ async fn create_on_update_matches_kubernetes() {
             .assert_error(404, "NotFound", "\"c\" not found");
     }
     // A PUT with a UID refers to that specific object, so it does not create one.
-    let mut gone = lease.clone();
-    gone["metadata"]["name"] = "gone".into();
-    gone["metadata"]["uid"] = "u".into();
+    let mut deleted = lease.clone();
+    deleted["metadata"]["name"] = "gone".into();
+    deleted["metadata"]["uid"] = "u".into();
     cluster
-        .call("PUT", &format!("{leases}/gone"), gone)
+        .call("PUT", &format!("{leases}/gone"), deleted)
         .await
         .assert_error(409, "Conflict", "Precondition failed: UID");
     // Updating a Lease requires a resourceVersion.
@@ -589,11 +589,11 @@ async fn ephemeral_containers_are_kept_with_their_defaults() {
     cluster.call("POST", PODS, pod("a")).await.ok();
     let path = format!("{PODS}/a/ephemeralcontainers");
     let debug = json!({"spec": {"ephemeralContainers": [{"name": "debug", "image": "busybox"}]}});
-    let kept = cluster
+    let patched = cluster
         .patch(&path, "strategic-merge-patch+json", debug)
         .await
         .ok();
-    let container = &kept["spec"]["ephemeralContainers"][0];
+    let container = &patched["spec"]["ephemeralContainers"][0];
     assert_eq!(container["terminationMessagePath"], "/dev/termination-log");
     assert_eq!(container["imagePullPolicy"], "Always");
     let other = json!({"spec": {"ephemeralContainers": [{"name": "debug", "image": "other"}]}});

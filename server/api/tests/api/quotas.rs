@@ -134,12 +134,12 @@ async fn limit_range_defaults_and_enforces_limits() {
     let range = json!({"metadata": {"name": "small"}, "spec": {"limits": [
         {"type": "Container", "max": {"cpu": "1"}, "defaultRequest": {"cpu": "100m"}}]}});
     cluster.call("POST", LIMITS, range).await.ok();
-    let given = cluster.call("POST", PODS, pod("a")).await.ok();
+    let defaulted = cluster.call("POST", PODS, pod("a")).await.ok();
     assert_eq!(
-        given["spec"]["containers"][0]["resources"],
+        defaulted["spec"]["containers"][0]["resources"],
         json!({"requests": {"cpu": "100m"}, "limits": {"cpu": "1"}})
     );
-    assert_eq!(given["status"]["qosClass"], "Burstable");
+    assert_eq!(defaulted["status"]["qosClass"], "Burstable");
     let mut large = pod_requesting("b", "1");
     large["spec"]["containers"][0]["resources"]["limits"] = json!({"cpu": "2"});
     cluster.call("POST", PODS, large).await.assert_error(
@@ -198,6 +198,6 @@ async fn resize_is_charged_and_changes_only_resources() {
     let generation = |pod: &Value| pod["metadata"]["generation"].as_i64();
     assert_eq!(generation(&after), generation(&before).map(|it| it + 1));
     assert_eq!(used(&cluster, "all").await, json!({"cpu": "800m"}));
-    let whole = cluster.call("PUT", &resize, before).await;
-    whole.assert_error(409, "Conflict", "the object has been modified");
+    let stale_update = cluster.call("PUT", &resize, before).await;
+    stale_update.assert_error(409, "Conflict", "the object has been modified");
 }

@@ -10,15 +10,15 @@ const NETWORKING: &str = "/apis/networking.k8s.io";
 #[tokio::test]
 async fn runtime_class_sets_overhead_and_node_selector() {
     let cluster = Cluster::start().await;
-    let mut wanted = pod("a");
-    wanted["spec"]["runtimeClassName"] = "sandboxed".into();
-    let response = cluster.call("POST", PODS, wanted.clone()).await;
+    let mut sandboxed_pod = pod("a");
+    sandboxed_pod["spec"]["runtimeClassName"] = "sandboxed".into();
+    let response = cluster.call("POST", PODS, sandboxed_pod.clone()).await;
     let message = "pod rejected: RuntimeClass \"sandboxed\" not found";
     response.assert_error(403, "Forbidden", message);
     let class = json!({"metadata": {"name": "sandboxed"}, "handler": "runc",
         "overhead": {"podFixed": {"cpu": "50m"}}, "scheduling": {"nodeSelector": {"sandbox": "yes"}}});
     cluster.call("POST", RUNTIMES, class).await.ok();
-    let created = cluster.call("POST", PODS, wanted).await.ok();
+    let created = cluster.call("POST", PODS, sandboxed_pod).await.ok();
     assert_eq!(created["spec"]["overhead"], json!({"cpu": "50m"}));
     assert_eq!(created["spec"]["nodeSelector"], json!({"sandbox": "yes"}));
     let mut other = pod("b");

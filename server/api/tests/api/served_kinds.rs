@@ -23,7 +23,7 @@ fn crd_json(plural: &str, kind: &str) -> Value {
                 "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}}}]}})
 }
 
-fn definition(plural: &str, kind: &str) -> ParsedCrd {
+fn parsed_crd(plural: &str, kind: &str) -> ParsedCrd {
     ParsedCrd::read(&crd_json(plural, kind)).unwrap()
 }
 
@@ -34,10 +34,10 @@ fn cron_tab(name: &str, cron: &str) -> Value {
 #[test]
 fn duplicate_kind_name_is_rejected() {
     let twice = Kinds::with(&[
-        definition("crontabs", "CronTab"),
-        definition("crons", "CronTab"),
+        parsed_crd("crontabs", "CronTab"),
+        parsed_crd("crons", "CronTab"),
     ]);
-    let Err(KindsError::Taken { name, other, .. }) = twice else {
+    let Err(KindsError::NameConflict { name, other, .. }) = twice else {
         panic!("two CRDs with the same kind must conflict");
     };
     assert_eq!(
@@ -57,11 +57,11 @@ async fn documents(cluster: &Cluster) -> [Value; 2] {
 async fn served_kinds_are_replaced_atomically_under_load() {
     const OBJECTS: usize = 60;
     let cluster = Arc::new(Cluster::start().await);
-    let tab = || definition("crontabs", "CronTab");
+    let tab = || parsed_crd("crontabs", "CronTab");
     // Creating an object requires a stored CRD, regardless of the served kinds.
     cluster.create_crd(crd_json("crontabs", "CronTab")).await;
     let one = Arc::new(Kinds::with(&[tab()]).unwrap());
-    let two = Arc::new(Kinds::with(&[tab(), definition("widgets", "Widget")]).unwrap());
+    let two = Arc::new(Kinds::with(&[tab(), parsed_crd("widgets", "Widget")]).unwrap());
     cluster.api.serve_kinds(two.clone());
     let after = documents(&cluster).await;
     cluster.api.serve_kinds(one.clone());

@@ -100,19 +100,19 @@ async fn full_range_rejects_until_a_service_is_deleted() {
             "Invalid",
             "failed to allocate a nodePort: range is full",
         );
-    let taken = service(
+    let conflicting = service(
         "b",
         json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30000}]}),
     );
     cluster
-        .call("POST", SERVICES, taken.clone())
+        .call("POST", SERVICES, conflicting.clone())
         .await
         .assert_error(422, "Invalid", "provided port is already allocated");
     cluster
         .call("DELETE", &format!("{SERVICES}/a"), Value::Null)
         .await
         .ok();
-    cluster.call("POST", SERVICES, taken).await.ok();
+    cluster.call("POST", SERVICES, conflicting).await.ok();
 }
 
 #[tokio::test]
@@ -192,15 +192,15 @@ fn families(service: &Value) -> Value {
 #[tokio::test]
 async fn service_gets_requested_ip_families() {
     let cluster = Cluster::with(|config| config.service_cidr = DUAL_STACK.into()).await;
-    let make = async |name: &str, spec: Value| {
+    let create = async |name: &str, spec: Value| {
         let created = cluster.call("POST", SERVICES, service(name, spec)).await;
         created.ok()
     };
-    let plain = make("plain", json!({})).await;
+    let plain = create("plain", json!({})).await;
     assert_eq!(families(&plain), json!(["SingleStack", ["IPv4"]]));
     assert_eq!(plain["spec"]["clusterIPs"].as_array().unwrap().len(), 1);
 
-    let both = make("both", json!({"ipFamilyPolicy": "PreferDualStack"})).await;
+    let both = create("both", json!({"ipFamilyPolicy": "PreferDualStack"})).await;
     let expected = json!(["PreferDualStack", ["IPv4", "IPv6"]]);
     assert_eq!(families(&both), expected);
     let addresses = both["spec"]["clusterIPs"].as_array().unwrap();
@@ -210,7 +210,7 @@ async fn service_gets_requested_ip_families() {
     assert!(addresses[1].as_str().unwrap().starts_with("fd43::"));
 
     let six = json!({"ipFamilyPolicy": "RequireDualStack", "ipFamilies": ["IPv6", "IPv4"]});
-    let six = make("six", six).await;
+    let six = create("six", six).await;
     let first = six["spec"]["clusterIP"].as_str().unwrap();
     assert!(first.starts_with("fd43::"), "{first}");
 }
@@ -218,7 +218,7 @@ async fn service_gets_requested_ip_families() {
 #[tokio::test]
 async fn secondary_ip_is_allocated_and_released() {
     let cluster = Cluster::with(|config| config.service_cidr = DUAL_STACK.into()).await;
-    let named = |name: &str, first: &str| {
+    let with_ip = |name: &str, first: &str| {
         let both = json!([first, "fd43::f"]);
         let policy = "RequireDualStack";
         service(
@@ -226,10 +226,10 @@ async fn secondary_ip_is_allocated_and_released() {
             json!({"ipFamilyPolicy": policy, "clusterIP": first, "clusterIPs": both}),
         )
     };
-    let created = cluster.call("POST", SERVICES, named("a", "10.43.0.9"));
+    let created = cluster.call("POST", SERVICES, with_ip("a", "10.43.0.9"));
     created.await.ok();
-    let taken = cluster.call("POST", SERVICES, named("b", "10.43.0.8"));
-    taken
+    let conflicting = cluster.call("POST", SERVICES, with_ip("b", "10.43.0.8"));
+    conflicting
         .await
         .assert_error(422, "Invalid", "provided IP is already allocated");
     let outside = json!({"clusterIP": "fd44::1"});
@@ -245,7 +245,7 @@ async fn secondary_ip_is_allocated_and_released() {
     let single = patch(policy("SingleStack")).await.ok();
     assert_eq!(single["spec"]["clusterIPs"], json!(["10.43.0.9"]));
     assert_eq!(families(&single), json!(["SingleStack", ["IPv4"]]));
-    let free = cluster.call("POST", SERVICES, named("b", "10.43.0.8"));
+    let free = cluster.call("POST", SERVICES, with_ip("b", "10.43.0.8"));
     free.await.ok();
     // Upgrading to dual-stack again allocates a new one.
     let again = patch(policy("PreferDualStack")).await.ok();
@@ -332,8 +332,8 @@ async fn unmatched_selector_or_port_produces_warning() {
     web["spec"]["template"]["spec"]["containers"][0]["ports"] =
         json!([{"name": "http", "containerPort": 8080}]);
     cluster.call("POST", DEPLOYMENTS, web).await.ok();
-    let wrong = cluster.call("POST", SERVICES, service("web", to("wbe", "http")));
-    let actual = warnings(&wrong.await);
+    let invalid = cluster.call("POST", SERVICES, service("web", to("wbe", "http")));
+    let actual = warnings(&invalid.await);
     assert_eq!(actual.len(), 1);
     let message =
         "no pod has the labels app=wbe; no Service selects Deployment web, which has app=web";
@@ -406,7 +406,7 @@ async fn service_cidrs_are_validated_against_server_config() {
     let deleted = cluster.call("DELETE", &first, Value::Null).await;
     deleted.assert_error(403, "Forbidden", "create another ServiceCIDR");
     let range = |cidrs: &[&str]| json!({"metadata": {"name": "more"}, "spec": {"cidrs": cidrs}});
-    for (wrong, message) in [
+    for (invalid, message) in [
         (range(&[]), "at least one"),
         (range(&["10.44.0.0"]), "missing prefix length"),
         (range(&["10.44.0.7/24"]), "10.44.0.0/24"),
@@ -414,7 +414,7 @@ async fn service_cidrs_are_validated_against_server_config() {
         (range(&["fd44::/112"]), "no IPv6"),
     ] {
         cluster
-            .call("POST", SERVICE_CIDRS, wrong)
+            .call("POST", SERVICE_CIDRS, invalid)
             .await
             .assert_error(422, "Invalid", message);
     }
@@ -455,8 +455,8 @@ async fn ip_cannot_be_both_reserved_and_allocated() {
         .assert_error(422, "Invalid", "valid IP address");
     for last in 3..=6 {
         let address = format!("10.43.0.{last}");
-        let named = create(&format!("s{last}"), json!({"clusterIP": address}));
-        let (one, other) = tokio::join!(reserve(&address), named);
+        let with_ip = create(&format!("s{last}"), json!({"clusterIP": address}));
+        let (one, other) = tokio::join!(reserve(&address), with_ip);
         let rejected = [one, other].map(|response| response.body["kind"] == "Status");
         assert_ne!(rejected[0], rejected[1], "{address}");
     }

@@ -134,9 +134,9 @@ async fn node_reads_its_volumes_and_removes_only_its_finalizer() {
     patch("own", json!({"spec": {"claimRef": null}}))
         .await
         .assert_error(403, "Forbidden", "may only remove its own finalizer");
-    let kept = patch("own", without()).await.ok();
+    let patched = patch("own", without()).await.ok();
     assert_eq!(
-        kept["metadata"]["finalizers"],
+        patched["metadata"]["finalizers"],
         json!(["kubernetes.io/pv-protection"])
     );
 }

@@ -214,20 +214,20 @@ fn decode(object: &v1::Object) -> Value {
 
 #[tokio::test]
 async fn both_http_versions_carry_the_certificates_identity() {
-    let served = serve(|_| {}).await;
-    let admin = served.ca.issue("root", "system:masters");
-    let eve = served.ca.issue("eve", "people");
+    let server = serve(|_| {}).await;
+    let admin = server.ca.issue("root", "system:masters");
+    let eve = server.ca.issue("eve", "people");
     for http2 in [false, true] {
         let name = format!("over-{http2}");
         let body = config_map(&name, "1").to_string();
-        let (code, created) = served
+        let (code, created) = server
             .request(Some(&admin), http2, "POST", CONFIG_MAPS, body)
             .await;
         assert_eq!(
             (code, created["metadata"]["name"].as_str()),
             (201, Some(name.as_str()))
         );
-        let (code, rejected) = served
+        let (code, rejected) = server
             .request(Some(&eve), http2, "GET", CONFIG_MAPS, "")
             .await;
         assert_eq!(code, 403);
@@ -238,15 +238,15 @@ async fn both_http_versions_carry_the_certificates_identity() {
                 .contains("User \"eve\"")
         );
         assert_eq!(
-            served.request(None, http2, "GET", CONFIG_MAPS, "").await.0,
+            server.request(None, http2, "GET", CONFIG_MAPS, "").await.0,
             401
         );
         assert_eq!(
-            served.request(None, http2, "GET", "/readyz", "").await.0,
+            server.request(None, http2, "GET", "/readyz", "").await.0,
             200
         );
         let big = config_map("big", &"x".repeat(1_600_000)).to_string();
-        let (code, rejected) = served
+        let (code, rejected) = server
             .request(Some(&admin), http2, "POST", CONFIG_MAPS, big)
             .await;
         assert_eq!(
@@ -257,7 +257,7 @@ async fn both_http_versions_carry_the_certificates_identity() {
     // A certificate from an untrusted CA fails the TLS handshake.
     let untrusted = TestCa::new().issue("root", "system:masters");
     let rejected = tokio::spawn(async move {
-        served
+        server
             .request(Some(&untrusted), false, "GET", CONFIG_MAPS, "")
             .await
     })
@@ -270,9 +270,9 @@ async fn grpc_writes_pass_through_admission() {
     let cluster =
         Cluster::with_admission_plugins(crate::admission_plugins::rejecting_plugins(), |_| {})
             .await;
-    let served = serve_cluster(cluster).await;
-    let admin = served.ca.issue("admin", "system:masters");
-    let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
+    let server = serve_cluster(cluster).await;
+    let admin = server.ca.issue("admin", "system:masters");
+    let mut client = ResourcesClient::new(server.channel(Some(&admin)).await);
     let create = v1::CreateRequest {
         resource: resource("configmaps"),
         namespace: "default".into(),
@@ -289,9 +289,9 @@ async fn grpc_writes_pass_through_admission() {
 
 #[tokio::test]
 async fn grpc_supports_warnings_tables_and_delete_collection() {
-    let served = serve(|_| {}).await;
-    let admin = served.ca.issue("root", "system:masters");
-    let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
+    let server = serve(|_| {}).await;
+    let admin = server.ca.issue("root", "system:masters");
+    let mut client = ResourcesClient::new(server.channel(Some(&admin)).await);
     let mut odd = config_map("a", "1");
     odd["dada"] = json!({"key": "1"});
     let mut create = v1::CreateRequest {
@@ -351,9 +351,9 @@ async fn grpc_supports_warnings_tables_and_delete_collection() {
 
 #[tokio::test]
 async fn grpc_matches_rest_semantics() {
-    let served = serve(|_| {}).await;
-    let admin = served.ca.issue("root", "system:masters");
-    let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
+    let server = serve(|_| {}).await;
+    let admin = server.ca.issue("root", "system:masters");
+    let mut client = ResourcesClient::new(server.channel(Some(&admin)).await);
     let watch = v1::WatchRequest {
         resource: resource("configmaps"),
         namespace: "default".into(),
@@ -433,20 +433,20 @@ async fn grpc_matches_rest_semantics() {
         tonic::Code::NotFound
     );
 
-    let mut nobody = ResourcesClient::new(served.channel(None).await);
+    let mut nobody = ResourcesClient::new(server.channel(None).await);
     assert_eq!(
         nobody.get(get.clone()).await.unwrap_err().code(),
         tonic::Code::Unauthenticated
     );
-    let eve = served.ca.issue("eve", "people");
-    let mut eve = ResourcesClient::new(served.channel(Some(&eve)).await);
+    let eve = server.ca.issue("eve", "people");
+    let mut eve = ResourcesClient::new(server.channel(Some(&eve)).await);
     assert_eq!(
         eve.get(get).await.unwrap_err().code(),
         tonic::Code::PermissionDenied
     );
 
     // The health service allows anonymous calls.
-    let mut health = tonic_health::pb::health_client::HealthClient::new(served.channel(None).await);
+    let mut health = tonic_health::pb::health_client::HealthClient::new(server.channel(None).await);
     let serving = health
         .check(tonic_health::pb::HealthCheckRequest::default())
         .await
@@ -460,10 +460,10 @@ async fn grpc_matches_rest_semantics() {
 
 #[tokio::test]
 async fn grpc_calls_go_through_flow_control() {
-    let served = serve(|config| config.limits.max_requests = 0).await;
-    crate::flowcontrol::assign_to_catch_all(&served.cluster, "eve").await;
-    let eve = served.ca.issue("eve", "people");
-    let mut client = ResourcesClient::new(served.channel(Some(&eve)).await);
+    let server = serve(|config| config.limits.max_requests = 0).await;
+    crate::flowcontrol::assign_to_catch_all(&server.cluster, "eve").await;
+    let eve = server.ca.issue("eve", "people");
+    let mut client = ResourcesClient::new(server.channel(Some(&eve)).await);
     let list = v1::ListRequest {
         resource: resource("configmaps"),
         ..Default::default()
@@ -474,11 +474,11 @@ async fn grpc_calls_go_through_flow_control() {
 
 #[tokio::test]
 async fn grpc_binds_many_pods_in_one_call() {
-    let served = serve(|_| {}).await;
-    let admin = served.ca.issue("root", "system:masters");
-    let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
+    let server = serve(|_| {}).await;
+    let admin = server.ca.issue("root", "system:masters");
+    let mut client = ResourcesClient::new(server.channel(Some(&admin)).await);
     for name in ["a", "b"] {
-        served.cluster.call("POST", PODS, pod(name)).await.ok();
+        server.cluster.call("POST", PODS, pod(name)).await.ok();
     }
     let binding = |name: &str, node: &str| v1::Binding {
         namespace: "default".into(),
@@ -507,15 +507,15 @@ async fn grpc_binds_many_pods_in_one_call() {
     codes.sort_unstable();
     assert_eq!(codes, [0, 0, 404, 409]);
     let path = format!("{PODS}/b");
-    let bound = served.cluster.call("GET", &path, Value::Null).await.ok();
+    let bound = server.cluster.call("GET", &path, Value::Null).await.ok();
     assert_eq!(bound["spec"]["nodeName"], "n2");
 }
 
 #[tokio::test]
 async fn grpc_pages_of_large_objects_are_short() {
-    let served = serve(|_| {}).await;
-    let admin = served.ca.issue("root", "system:masters");
-    let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
+    let server = serve(|_| {}).await;
+    let admin = server.ca.issue("root", "system:masters");
+    let mut client = ResourcesClient::new(server.channel(Some(&admin)).await);
     let large = "x".repeat(1_000_000);
     for number in 0..6 {
         let create = v1::CreateRequest {
@@ -546,9 +546,9 @@ async fn grpc_pages_of_large_objects_are_short() {
 
 #[tokio::test]
 async fn shutdown_ends_open_watches() {
-    let served = serve(|_| {}).await;
-    let admin = served.ca.issue("root", "system:masters");
-    let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
+    let server = serve(|_| {}).await;
+    let admin = server.ca.issue("root", "system:masters");
+    let mut client = ResourcesClient::new(server.channel(Some(&admin)).await);
     let watch = v1::WatchRequest {
         resource: resource("pods"),
         bookmarks: true,
@@ -556,26 +556,26 @@ async fn shutdown_ends_open_watches() {
     };
     let mut watch = client.watch(watch).await.unwrap().into_inner();
     watch.message().await.unwrap().unwrap();
-    served.shutdown.cancel();
-    tokio::time::timeout(TEST_TIMEOUT, served.server)
+    server.shutdown.cancel();
+    tokio::time::timeout(TEST_TIMEOUT, server.server)
         .await
         .unwrap()
         .unwrap();
     assert!(!matches!(watch.message().await, Ok(Some(_))));
-    served.cluster.replica.shutdown().await;
+    server.cluster.replica.shutdown().await;
 }
 
 #[tokio::test]
 async fn connections_beyond_the_limit_are_queued() {
-    let served = serve(|config| config.limits.max_connections = 1).await;
-    let held = served.dial(None, false).await;
-    let tcp = tokio::net::TcpStream::connect(served.address)
+    let server = serve(|config| config.limits.max_connections = 1).await;
+    let first_connection = server.dial(None, false).await;
+    let tcp = tokio::net::TcpStream::connect(server.address)
         .await
         .unwrap();
     let mut tls = rustls::ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .unwrap()
-        .with_root_certificates(served.ca.roots())
+        .with_root_certificates(server.ca.roots())
         .with_no_client_auth();
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     let name = ServerName::try_from("127.0.0.1").unwrap();
@@ -586,7 +586,7 @@ async fn connections_beyond_the_limit_are_queued() {
         early.is_err(),
         "the second connection was served while the first was still open"
     );
-    drop(held);
+    drop(first_connection);
     tokio::time::timeout(TEST_TIMEOUT, waiting)
         .await
         .unwrap()
@@ -597,9 +597,9 @@ async fn connections_beyond_the_limit_are_queued() {
 async fn idle_anonymous_client_is_disconnected() {
     use tokio::io::AsyncReadExt;
     let limit = std::time::Duration::from_millis(500);
-    let served = serve(|config| config.limits.header_timeout = limit).await;
+    let server = serve(|config| config.limits.header_timeout = limit).await;
     // Test a client that sends no handshake, then one that sends no request after the handshake.
-    let mut silent = tokio::net::TcpStream::connect(served.address)
+    let mut silent = tokio::net::TcpStream::connect(server.address)
         .await
         .unwrap();
     let ended = tokio::time::timeout(TEST_TIMEOUT, silent.read(&mut [0; 16]))
@@ -607,15 +607,15 @@ async fn idle_anonymous_client_is_disconnected() {
         .unwrap();
     assert!(matches!(ended, Ok(0) | Err(_)));
     for http2 in [false, true] {
-        let mut idle = served.dial(None, http2).await;
+        let mut idle = server.dial(None, http2).await;
         tokio::time::timeout(TEST_TIMEOUT, idle.read_to_end(&mut Vec::new()))
             .await
             .unwrap()
             .ok();
     }
     // An authenticated client may keep an idle connection open.
-    let admin = served.ca.issue("root", "system:masters");
-    let channel = served.channel(Some(&admin)).await;
+    let admin = server.ca.issue("root", "system:masters");
+    let channel = server.channel(Some(&admin)).await;
     tokio::time::sleep(limit * 3).await;
     let get = v1::GetRequest {
         resource: resource("nodes"),
@@ -661,21 +661,21 @@ async fn unread_request_bodies_do_not_block_their_http2_connection() {
     /// Number of 16 KiB chunks per stream. Together they fit in one stream window.
     const CHUNKS: usize = 12;
 
-    let served = serve(|config| config.extra_grpc = config.extra_grpc.clone().with(Stalled)).await;
-    let admin = served.ca.issue("root", "system:masters");
-    let io = TokioIo::new(served.dial(Some(&admin), true).await);
+    let server = serve(|config| config.extra_grpc = config.extra_grpc.clone().with(Stalled)).await;
+    let admin = server.ca.issue("root", "system:masters");
+    let io = TokioIo::new(server.dial(Some(&admin), true).await);
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io);
     let (mut sender, connection) = handshake.await.unwrap();
     tokio::spawn(connection);
     let post = |path: &str, content_type: &str| {
-        http::Request::post(format!("https://{}{path}", served.address))
+        http::Request::post(format!("https://{}{path}", server.address))
             .header("content-type", content_type)
     };
     let exchange = async {
         let mut stalled = Vec::new();
         for _ in 0..STALLED_STREAMS {
             // The client pulls the next chunk only when it has flow control window for the previous one.
-            let (progress, mut taken) = tokio::sync::watch::channel(0);
+            let (progress, mut sent) = tokio::sync::watch::channel(0);
             let chunks = futures_util::stream::repeat(Bytes::from_static(&[0; 16 * 1024]));
             let frames = chunks.map(move |chunk| {
                 progress.send_modify(|count| *count += 1);
@@ -684,7 +684,7 @@ async fn unread_request_bodies_do_not_block_their_http2_connection() {
             let body = http_body_util::StreamBody::new(frames).boxed_unsync();
             let request = post("/test.Stalled/Call", "application/grpc").body(body);
             stalled.push(sender.send_request(request.unwrap()));
-            taken.wait_for(|count| *count > CHUNKS).await.unwrap();
+            sent.wait_for(|count| *count > CHUNKS).await.unwrap();
         }
         let object = config_map("large", &"x".repeat(600_000)).to_string();
         let body = Full::new(Bytes::from(object)).boxed_unsync();

@@ -25,9 +25,9 @@ fn namespace(labels: Value) -> Value {
 #[tokio::test]
 async fn pod_security_labels_are_enforced() {
     let cluster = Cluster::start().await;
-    let label = |what: &str| format!("pod-security.kubernetes.io/{what}");
-    let wrong = namespace(json!({label("enforce"): "strict"}));
-    cluster.call("POST", NAMESPACES, wrong).await.assert_error(
+    let label = |mode: &str| format!("pod-security.kubernetes.io/{mode}");
+    let invalid = namespace(json!({label("enforce"): "strict"}));
+    cluster.call("POST", NAMESPACES, invalid).await.assert_error(
         422,
         "Invalid",
         "metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: \"strict\": must be one of privileged, baseline, restricted",
@@ -225,19 +225,22 @@ async fn node_cannot_set_restricted_labels() {
         .await
         .ok();
     // A node may keep a restricted label that an administrator set, but may not remove it.
-    let mut own = cluster.get(&path).await.ok();
-    own["metadata"]["labels"]["disk"] = "nvme".into();
-    cluster.as_user(&node, "PUT", &path, own.clone()).await.ok();
-    own["metadata"]["labels"]
+    let mut node_object = cluster.get(&path).await.ok();
+    node_object["metadata"]["labels"]["disk"] = "nvme".into();
+    cluster
+        .as_user(&node, "PUT", &path, node_object.clone())
+        .await
+        .ok();
+    node_object["metadata"]["labels"]
         .as_object_mut()
         .unwrap()
         .remove(role);
-    own["metadata"]
+    node_object["metadata"]
         .as_object_mut()
         .unwrap()
         .remove("resourceVersion");
     cluster
-        .as_user(&node, "PUT", &path, own)
+        .as_user(&node, "PUT", &path, node_object)
         .await
         .assert_error(403, "Forbidden", "is not allowed to modify labels");
 }
@@ -246,8 +249,11 @@ async fn node_cannot_set_restricted_labels() {
 async fn node_can_create_mirror_pods() {
     let cluster = Cluster::start().await;
     let node = Identity::new("system:node:n1", [NODES]);
-    let own = json!({"metadata": {"name": "n1"}});
-    cluster.as_user(&node, "POST", NODES_PATH, own).await.ok();
+    let node_object = json!({"metadata": {"name": "n1"}});
+    cluster
+        .as_user(&node, "POST", NODES_PATH, node_object)
+        .await
+        .ok();
     let mut mirror = pod("web-n1");
     mirror["spec"]["nodeName"] = "n1".into();
     let create = async |pod: &Value| cluster.as_user(&node, "POST", PODS, pod.clone()).await;

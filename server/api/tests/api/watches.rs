@@ -307,8 +307,8 @@ async fn many_writes_reach_every_watcher_in_order() {
     }
     let mut late = cluster.watch(&path).await;
     for index in 0..300 {
-        let wanted = format!("ADDED c{index:03}");
-        assert_eq!(one.next_summary().await, wanted);
-        assert_eq!(late.next_summary().await, wanted);
+        let expected = format!("ADDED c{index:03}");
+        assert_eq!(one.next_summary().await, expected);
+        assert_eq!(late.next_summary().await, expected);
     }
 }

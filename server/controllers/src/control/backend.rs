@@ -95,17 +95,17 @@ pub(super) fn is_in_family(address: &IpAddr, family: &str) -> bool {
 
 /// Returns the `appProtocol` if it is a valid qualified name. An older release may have stored an invalid one, which
 /// would make the API server reject the whole endpoints object.
-pub(super) fn valid_app_protocol(given: Option<&String>) -> Option<String> {
-    given.filter(|it| qualified(it).is_empty()).cloned()
+pub(super) fn valid_app_protocol(app_protocol: Option<&String>) -> Option<String> {
+    app_protocol.filter(|it| qualified(it).is_empty()).cloned()
 }
 
 /// Returns the pod's `spec.hostname` if its `spec.subdomain` is the name of the Service.
 pub(super) fn hostname(pod: &Pod, service: &Service) -> Option<String> {
     let spec = pod.spec.as_ref()?;
-    let named = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
+    let subdomain_matches = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
     spec.hostname
         .clone()
-        .filter(|name| named && !name.is_empty())
+        .filter(|name| subdomain_matches && !name.is_empty())
 }
 
 /// Returns the topology zone of the pod's node.

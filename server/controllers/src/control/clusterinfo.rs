@@ -51,8 +51,11 @@ impl Controller for BootstrapSignerController {
             return plan;
         };
         let tokens = view.secrets(bootstrap::NAMESPACE);
-        let unexpired =
-            tokens.filter(|(_, token)| token.expiration.is_none_or(|ends| ends > view.now()));
+        let unexpired = tokens.filter(|(_, token)| {
+            token
+                .expiration
+                .is_none_or(|expires_at| expires_at > view.now())
+        });
         let signers = unexpired.filter_map(|(_, token)| token.signer.as_ref());
         let desired: BTreeMap<String, Value> = signers
             .map(|(id, secret)| {

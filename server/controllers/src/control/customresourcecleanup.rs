@@ -12,7 +12,8 @@ use crate::key::ObjectKey;
 use crate::view::{CrdSummary, Object, View};
 
 const NAME: &str = "customresource-cleanup-controller";
-/// Maximum number of deletions per reconciliation. The next one continues once the view reflects them.
+/// Maximum number of deletions per reconciliation. The next reconciliation continues once the view reflects these
+/// deletions.
 const MAX_DELETIONS: usize = 500;
 /// How long to wait for an established CRD's kind to appear among the served kinds. This normally takes milliseconds. A
 /// kind that is still missing after the timeout cannot be served and has no objects.
@@ -61,11 +62,13 @@ impl Controller for CrdFinalizerController {
             return plan;
         };
         let watched = view.kinds().watchable();
-        let own = watched
+        let custom_kind = watched
             .iter()
             .find(|kind| kind.crd_name() == Some(key.name.as_str()));
-        let remaining = own.map(|kind| view.keys(kind, None)).unwrap_or_default();
-        if let Some(kind) = own {
+        let remaining = custom_kind
+            .map(|kind| view.keys(kind, None))
+            .unwrap_or_default();
+        if let Some(kind) = custom_kind {
             delete(view, kind, &remaining, &mut plan);
         }
         let established = definition.is_condition_true("Established");
@@ -84,7 +87,10 @@ impl Controller for CrdFinalizerController {
                 "OverlappingBuiltInResource",
                 "instances overlap with built-in resources in storage",
             )
-        } else if established && own.is_none() && view.now() < since + KIND_REGISTRATION_TIMEOUT {
+        } else if established
+            && custom_kind.is_none()
+            && view.now() < since + KIND_REGISTRATION_TIMEOUT
+        {
             plan.requeue((since + KIND_REGISTRATION_TIMEOUT).duration_since(view.now()));
             return plan;
         } else if established {
@@ -120,7 +126,7 @@ impl Controller for CrdFinalizerController {
                 object["status"].take(),
             ));
         } else if remaining.is_empty() {
-            plan.push(finalize(definition, own, &others));
+            plan.push(finalize(definition, custom_kind, &others));
         }
         plan
     }
@@ -157,7 +163,7 @@ fn delete(view: &View, kind: &Kind, objects: &[ObjectKey], plan: &mut Plan) {
 }
 
 /// Returns an intent that removes the CRD's cleanup finalizer.
-fn finalize(definition: &CrdSummary, own: Option<&Kind>, others: &[&String]) -> Intent {
+fn finalize(definition: &CrdSummary, custom_kind: Option<&Kind>, others: &[&String]) -> Intent {
     let metadata = &definition.metadata;
     let finalizers = match others.is_empty() {
         true => Value::Null,
@@ -165,7 +171,7 @@ fn finalize(definition: &CrdSummary, own: Option<&Kind>, others: &[&String]) -> 
     };
     let identity = json!({"uid": metadata.uid, "resourceVersion": metadata.resource_version, "finalizers": finalizers});
     let action = Action::FinalizeCrd {
-        objects: own.cloned(),
+        objects: custom_kind.cloned(),
         name: metadata.name.clone().unwrap_or_default(),
         patch: json!({ "metadata": identity }),
     };

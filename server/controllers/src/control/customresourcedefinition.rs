@@ -15,7 +15,7 @@ use crate::key::ObjectKey;
 use crate::view::{CrdSummary, Object, View};
 
 const NAME: &str = "customresourcedefinition-controller";
-/// Maximum number of writes per reconciliation. The next one continues once the view reflects them.
+/// Maximum number of writes per reconciliation. The next reconciliation continues once the view reflects these writes.
 const MAX_WRITES: usize = 500;
 
 pub(crate) struct CrdNamingController;
@@ -42,16 +42,16 @@ impl Controller for CrdNamingController {
         let mut plan = Plan::default();
         let all = view.objects.definitions.values();
         let group = all.filter(|it| it.group == key.name);
-        let mut taken = UsedNames::default();
+        let mut used_names = UsedNames::default();
         for definition in group.clone() {
-            taken.add(&definition.status["acceptedNames"]);
+            used_names.add(&definition.status["acceptedNames"]);
         }
         for definition in group {
             if plan.intents.len() >= MAX_WRITES {
                 break;
             }
-            if let Some(status) = status(definition, &taken, view.now()) {
-                taken.add(&status["acceptedNames"]);
+            if let Some(status) = status(definition, &used_names, view.now()) {
+                used_names.add(&status["acceptedNames"]);
                 plan.push(set_status(
                     NAME,
                     "the CRD's names were checked for conflicts",
@@ -107,10 +107,10 @@ fn short_names(names: &Value) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the changes to a CRD's status as a merge patch, or `None` if it is up to date.
-fn status(definition: &CrdSummary, taken: &UsedNames, now: Timestamp) -> Option<Value> {
+fn status(definition: &CrdSummary, used_names: &UsedNames, now: Timestamp) -> Option<Value> {
     let (requested, old) = (&definition.names, &definition.status["acceptedNames"]);
     let mut names = old.as_object().cloned().unwrap_or_default();
-    let conflict = accept_names(requested, old, taken, &mut names);
+    let conflict = accept_names(requested, old, used_names, &mut names);
     let mut object = json!({"status": {"conditions": definition.status["conditions"]}});
     let mut set = |kind: &str, status: &str, reason: &str, message: &str| {
         set_definition_condition(&mut object, kind, status, reason, message, now);
@@ -156,7 +156,7 @@ fn status(definition: &CrdSummary, taken: &UsedNames, now: Timestamp) -> Option<
 fn accept_names(
     requested: &Value,
     old: &Value,
-    taken: &UsedNames,
+    used_names: &UsedNames,
     names: &mut Map<String, Value>,
 ) -> Option<(&'static str, String)> {
     let mut conflict = None;
@@ -166,13 +166,13 @@ fn accept_names(
     };
     let in_use_message = |name: &str| format!("{name:?} is already in use");
     for (field, reason, used) in [
-        ("plural", "PluralConflict", &taken.resources),
-        ("singular", "SingularConflict", &taken.resources),
-        ("shortNames", "ShortNamesConflict", &taken.resources),
-        ("kind", "KindConflict", &taken.kinds),
-        ("listKind", "ListKindConflict", &taken.kinds),
+        ("plural", "PluralConflict", &used_names.resources),
+        ("singular", "SingularConflict", &used_names.resources),
+        ("shortNames", "ShortNamesConflict", &used_names.resources),
+        ("kind", "KindConflict", &used_names.kinds),
+        ("listKind", "ListKindConflict", &used_names.kinds),
     ] {
-        let own: Vec<&str> = match field {
+        let already_accepted: Vec<&str> = match field {
             "shortNames" => short_names(old).collect(),
             _ => old[field].as_str().into_iter().collect(),
         };
@@ -182,7 +182,7 @@ fn accept_names(
         };
         let in_use = candidates
             .into_iter()
-            .filter(|name| !own.contains(name) && used.contains(*name));
+            .filter(|name| !already_accepted.contains(name) && used.contains(*name));
         let errors: Vec<String> = in_use.map(in_use_message).collect();
         match errors.as_slice() {
             [] => drop(take(field)),

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::{self, Kind};
 
 use super::history::{Collision, HASH_LABEL, history};
-use super::ownership::selecting;
+use super::ownership::matching_workloads;
 use super::pod_control::{NameGenerator, Parent, slow_start_wave};
 use super::replicas::{BURST_REPLICAS, workloads_for_pod};
 use super::{Controller, is_namespace_terminating, nonzero, object_value};
@@ -61,7 +61,7 @@ impl Controller for DaemonSetController {
             return Vec::new();
         }
         workloads_for_pod(kinds::DAEMON_SET, before, after, |pod| {
-            selecting(&view.objects.daemon_sets, pod, |set| {
+            matching_workloads(&view.objects.daemon_sets, pod, |set| {
                 Some(Cow::Borrowed(&set.spec.as_ref()?.selector))
             })
         })
@@ -154,7 +154,7 @@ fn node_placements<'v>(
             by_node.entry(node).or_default().push(pod);
         }
     }
-    let model = placement::daemon_pod_spec(&spec.template);
+    let pod_spec = placement::daemon_pod_spec(&spec.template);
     view.nodes()
         .map(|node| {
             let name = node.metadata.name.as_deref().unwrap_or_default();
@@ -165,12 +165,13 @@ fn node_placements<'v>(
                 let name = pod.metadata.name.clone();
                 (phase_of(pod) != "Running", created, name)
             });
-            let (runs, stays) = placement::should_run_on_node(&model, node);
+            let (should_run, should_continue_running) =
+                placement::should_run_on_node(&pod_spec, node);
             let is_new = |pod: &&Arc<Pod>| hash_of(pod) == Some(hash);
             NodePlacement {
                 node: name,
-                should_run: runs,
-                should_continue_running: stays,
+                should_run,
+                should_continue_running,
                 updated: pods.iter().copied().filter(is_new).collect(),
                 outdated: pods.iter().copied().filter(|pod| !is_new(pod)).collect(),
                 pods,

@@ -22,7 +22,7 @@ pub(super) use self::bounds::resolve_int_or_percent;
 use self::bounds::{Bounds, is_recreate};
 use self::rollout::{Member, Rollout, replicas_of};
 use self::status::Newest;
-use super::ownership::{self, Claim, claim, selecting};
+use super::ownership::{self, Claim, claim, matching_workloads};
 use super::{Controller, is_namespace_terminating, object_value};
 use crate::intent::{Action, EventRecord, Intent, Plan, Propagation, Subresource};
 use crate::key::ObjectKey;
@@ -63,9 +63,11 @@ impl Controller for DeploymentController {
                 }
                 Object::ReplicaSet(set) => {
                     let deployments = &view.objects.deployments;
-                    keys.extend(selecting(deployments, &set.metadata, |deployment| {
-                        Some(Cow::Borrowed(&deployment.spec.as_ref()?.selector))
-                    }));
+                    keys.extend(matching_workloads(
+                        deployments,
+                        &set.metadata,
+                        |deployment| Some(Cow::Borrowed(&deployment.spec.as_ref()?.selector)),
+                    ));
                 }
                 // Pod changes matter because available pods are counted, and because `Recreate` waits for the old pods
                 // to terminate.
@@ -278,7 +280,7 @@ impl Reconciliation<'_> {
         })
     }
 
-    /// Creates or scales the new ReplicaSet. Returns true if there was anything to do.
+    /// Creates or scales the new ReplicaSet. Returns false if that ReplicaSet exists and already has the right size.
     fn reconcile_new_replica_set(
         &mut self,
         rollout: &mut Rollout,
@@ -445,17 +447,17 @@ impl Reconciliation<'_> {
     fn cleanup_history(&mut self, rollout: &Rollout) {
         let limit = self.spec.revision_history_limit.unwrap_or(10);
         let limit = usize::try_from(limit).unwrap_or(0);
-        let mut kept: Vec<&Member> = rollout
+        let mut history: Vec<&Member> = rollout
             .old
             .iter()
             .filter(|member| member.set.metadata.deletion_timestamp.is_none())
             .collect();
-        kept.sort_by_key(|member| {
+        history.sort_by_key(|member| {
             let number = revision::integer_annotation(&member.set.metadata, revision::REVISION);
             (number, member.set.metadata.creation_timestamp.clone())
         });
-        let surplus = kept.len().saturating_sub(limit);
-        for member in kept.into_iter().take(surplus) {
+        let surplus = history.len().saturating_sub(limit);
+        for member in history.into_iter().take(surplus) {
             let metadata = &member.set.metadata;
             let status = member.set.status.clone().unwrap_or_default();
             let idle = status.replicas == 0

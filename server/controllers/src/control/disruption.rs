@@ -61,7 +61,8 @@ impl Controller for DisruptionController {
                 .map(|(key, _)| key.clone())
                 .collect();
         }
-        // Percentages refer to the replica count of the pods' controllers, so react to changes of that count.
+        // A PDB's percentages refer to the replica count of the pods' controllers, so enqueue the PDBs only if that
+        // count changed.
         if before.and_then(scale) == after.and_then(scale) {
             return Vec::new();
         }
@@ -155,7 +156,7 @@ fn expected_counts(
     spec: &PodDisruptionBudgetSpec,
     pods: &[Arc<Pod>],
 ) -> Result<ExpectedCounts, String> {
-    let whole = |healthy: i32| ExpectedCounts {
+    let for_selected_pods = |healthy: i32| ExpectedCounts {
         expected: i32::try_from(pods.len()).unwrap_or(i32::MAX),
         healthy,
         unmanaged: false,
@@ -172,7 +173,7 @@ fn expected_counts(
                 unmanaged,
             })
         }
-        (None, Some(IntOrString::Int(min_available))) => Ok(whole(*min_available)),
+        (None, Some(IntOrString::Int(min_available))) => Ok(for_selected_pods(*min_available)),
         (None, Some(min_available)) => {
             let (expected, unmanaged) = expected_pods(view, pods)?;
             Ok(ExpectedCounts {
@@ -183,18 +184,18 @@ fn expected_counts(
         }
         (None, None) => Ok(ExpectedCounts {
             expected: 0,
-            ..whole(0)
+            ..for_selected_pods(0)
         }),
     }
 }
 
-/// Resolves an integer or a percentage of `of` to a pod count, rounding up.
-fn resolve_rounding_up(amount: &IntOrString, of: i32) -> i32 {
+/// Resolves an integer or a percentage of `total` to a pod count, rounding up.
+fn resolve_rounding_up(amount: &IntOrString, total: i32) -> i32 {
     let percent = match amount {
         IntOrString::Int(number) => return *number,
         IntOrString::String(text) => text.trim_end_matches('%').parse().unwrap_or(0_i64),
     };
-    let pods = percent.saturating_mul(i64::from(of)).saturating_add(99) / 100;
+    let pods = percent.saturating_mul(i64::from(total)).saturating_add(99) / 100;
     i32::try_from(pods).unwrap_or(i32::MAX)
 }
 

@@ -51,7 +51,7 @@ impl Controller for EndpointsController {
             .filter(|service| service.metadata.deletion_timestamp.is_none());
         let Some(service) = service else {
             // Delete only Endpoints that this controller manages, never user-managed ones.
-            let ours = existing.filter(|existing| {
+            let managed = existing.filter(|existing| {
                 let labels = existing.metadata.labels.as_ref();
                 labels
                     .and_then(|it| it.get(MANAGED_BY_LABEL))
@@ -59,7 +59,7 @@ impl Controller for EndpointsController {
                     == Some(NAME)
                     && existing.metadata.deletion_timestamp.is_none()
             });
-            if let Some(existing) = ours {
+            if let Some(existing) = managed {
                 plan.push(Intent::new(
                     NAME,
                     "the Service was deleted",

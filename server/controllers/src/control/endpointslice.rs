@@ -69,7 +69,7 @@ impl Controller for EndpointSliceController {
 
     fn reconcile(&self, view: &View, key: &ObjectKey, seed: u64) -> Plan {
         let mut plan = Plan::default();
-        let ours: Vec<&Arc<EndpointSlice>> = view
+        let managed: Vec<&Arc<EndpointSlice>> = view
             .slices_of(key)
             .filter(|slice| {
                 let labels = slice.metadata.labels.as_ref();
@@ -84,19 +84,19 @@ impl Controller for EndpointSliceController {
             .service(key)
             .filter(|service| service.metadata.deletion_timestamp.is_none());
         let Some(service) = service else {
-            for slice in ours {
+            for slice in managed {
                 plan.push(delete(slice, "the Service was deleted"));
             }
             return plan;
         };
         if backend::selector(service).is_none() {
-            for slice in ours {
+            for slice in managed {
                 plan.push(delete(slice, "the Service no longer has a selector"));
             }
             return plan;
         }
         let families = backend::ip_families(service);
-        for slice in ours
+        for slice in managed
             .iter()
             .filter(|it| !families.contains(&it.address_type.as_str()))
         {
@@ -104,7 +104,7 @@ impl Controller for EndpointSliceController {
         }
         let backends = backend::backends(view, service);
         for family in families {
-            let existing: Vec<&Arc<EndpointSlice>> = ours
+            let existing: Vec<&Arc<EndpointSlice>> = managed
                 .iter()
                 .copied()
                 .filter(|slice| slice.address_type == family)
@@ -272,7 +272,7 @@ fn reconcile_family(
             .into_iter()
             .map(|slice| {
                 let mut seen = BTreeSet::new();
-                let kept = slice
+                let retained = slice
                     .endpoints
                     .iter()
                     .flatten()
@@ -280,7 +280,7 @@ fn reconcile_family(
                     .filter_map(|endpoint| endpoints.remove(&identity(endpoint)))
                     .take(MAX_ENDPOINTS_PER_SLICE)
                     .collect();
-                (Some(slice), kept)
+                (Some(slice), retained)
             })
             .collect();
         let mut unassigned = endpoints.into_values();

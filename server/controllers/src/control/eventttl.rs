@@ -12,7 +12,8 @@ const NAME: &str = "event-ttl-controller";
 
 /// The default of kube-apiserver's `--event-ttl`.
 const EVENT_TTL: SignedDuration = SignedDuration::from_hours(1);
-/// Maximum number of deletions per reconciliation. The next one continues once the view reflects them.
+/// Maximum number of deletions per reconciliation. The next reconciliation continues once the view reflects these
+/// deletions.
 const MAX_DELETIONS: usize = 500;
 const ALL: &str = "events";
 
@@ -37,7 +38,7 @@ impl Controller for EventTtlController {
                 .index
                 .events_by_age
                 .first()
-                .is_some_and(|(seen, _)| *seen + EVENT_TTL <= view.now());
+                .is_some_and(|(last_seen, _)| *last_seen + EVENT_TTL <= view.now());
         if first || expired {
             vec![ObjectKey::cluster(ALL)]
         } else {
@@ -47,8 +48,8 @@ impl Controller for EventTtlController {
 
     fn reconcile(&self, view: &View, _key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
-        for (seen, key) in &view.index.events_by_age {
-            let expires = *seen + EVENT_TTL;
+        for (last_seen, key) in &view.index.events_by_age {
+            let expires = *last_seen + EVENT_TTL;
             if expires > view.now() {
                 plan.requeue(expires.duration_since(view.now()));
                 break;

@@ -77,12 +77,12 @@ fn ensure_default<T: Typed + Written>(
     key: &ObjectKey,
     stored: Option<&Arc<T>>,
 ) -> Option<Intent> {
-    let wanted = default_object(kind, &key.name);
+    let desired = default_object(kind, &key.name);
     let Some(stored) = stored.map(|stored| object_value(&**stored)) else {
         let action = Action::Create {
             kind: kind.clone(),
             namespace: String::new(),
-            object: wanted?,
+            object: desired?,
         };
         return Some(Intent::new(NAME, "the default object is missing", action));
     };
@@ -90,7 +90,7 @@ fn ensure_default<T: Typed + Written>(
         return None;
     }
     let annotation = meta::annotation(&stored, AUTO_UPDATE);
-    let Some(wanted) = wanted else {
+    let Some(desired) = desired else {
         let action = Action::Delete {
             kind: kind.clone(),
             namespace: String::new(),
@@ -103,8 +103,9 @@ fn ensure_default<T: Typed + Written>(
         let reason = "the auto-updated object is not a default in this release";
         return (annotation == Some("true")).then(|| Intent::new(NAME, reason, action));
     };
-    // The administrator may configure how much the `exempt` level lends, although the level is mandatory.
-    let is_fixed = is_mandatory(&key.name) && wanted["spec"]["exempt"].is_null();
+    // The `exempt` priority level is mandatory, but the administrator may still configure how many seats it lends to
+    // other levels.
+    let is_fixed = is_mandatory(&key.name) && desired["spec"]["exempt"].is_null();
     let auto_update = match annotation {
         _ if is_fixed => true,
         Some("true") => true,
@@ -115,9 +116,12 @@ fn ensure_default<T: Typed + Written>(
     let mut updated = stored.clone();
     meta::set_annotation(&mut updated, AUTO_UPDATE, &auto_update.to_string());
     if auto_update {
-        // Round-trip through the type, so that the comparison finds only real differences.
-        let wanted: Value = T::read(wanted).map(|wanted| object_value(&wanted)).ok()?;
-        updated["spec"] = wanted["spec"].clone();
+        // Convert the default to its typed form and back, so that the comparison with the stored object finds only real
+        // differences.
+        let desired: Value = T::read(desired)
+            .map(|desired| object_value(&desired))
+            .ok()?;
+        updated["spec"] = desired["spec"].clone();
     }
     let reason = match auto_update {
         true => "the auto-updated object differs from this release's default",
@@ -141,12 +145,12 @@ fn update_dangling_condition(view: &View, schema: &Arc<FlowSchema>) -> Option<In
         .objects
         .priority_levels
         .contains_key(&ObjectKey::cluster(level));
-    let (status, reason, and) = match found {
+    let (status, reason, suffix) = match found {
         true => ("False", "Found", "and it exists"),
         false => ("True", "NotFound", "but there is no such object"),
     };
     let message = format!(
-        "This FlowSchema references the PriorityLevelConfiguration object named {level:?} {and}"
+        "This FlowSchema references the PriorityLevelConfiguration object named {level:?} {suffix}"
     );
     let mut updated = FlowSchema::clone(schema);
     let conditions = &mut updated.status.get_or_insert_default().conditions;

@@ -17,7 +17,7 @@ const NAME: &str = "generic-garbage-collector";
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 
-/// Maximum number of writes per reconciliation. The next one continues once the view reflects them.
+/// Maximum number of writes per reconciliation. The next reconciliation continues once the view reflects these writes.
 const MAX_WRITES: usize = 500;
 
 pub(crate) struct GarbageCollector;
@@ -54,7 +54,7 @@ impl Controller for GarbageCollector {
             return Vec::new();
         }
         let mut uids: Vec<String> = Vec::new();
-        let own = |object: &Object| object.metadata().uid.clone();
+        let uid_of = |object: &Object| object.metadata().uid.clone();
         if let Some(after) = after {
             let metadata = after.metadata();
             let owned = metadata
@@ -63,16 +63,16 @@ impl Controller for GarbageCollector {
                 .is_some_and(|it| !it.is_empty());
             let terminating = metadata.deletion_timestamp.is_some();
             if owned || terminating && metadata.finalizers.is_some() {
-                uids.extend(own(after));
+                uids.extend(uid_of(after));
             }
             if waits_for_dependents(metadata) {
-                uids.extend(dependents(view, metadata).filter_map(|it| own(&it)));
+                uids.extend(dependents(view, metadata).filter_map(|it| uid_of(&it)));
             }
         }
         if let Some(before) = before {
-            let same = after.is_some_and(|after| own(after) == own(before));
+            let same = after.is_some_and(|after| uid_of(after) == uid_of(before));
             if !same {
-                uids.extend(dependents(view, before.metadata()).filter_map(|it| own(&it)));
+                uids.extend(dependents(view, before.metadata()).filter_map(|it| uid_of(&it)));
             }
             // A terminating owner may be waiting for this dependent to be deleted or orphaned.
             for owner in before.metadata().owner_references.iter().flatten() {
@@ -158,7 +158,7 @@ fn collect(view: &View, object: &Object, plan: &mut Plan) {
         match resolve(view, metadata, reference) {
             Some(Owner::Solid) | None => solid.push(reference.clone()),
             Some(Owner::Waiting) => waiting = true,
-            Some(Owner::Absent(gone)) => absent.push(gone),
+            Some(Owner::Absent(absent_owner)) => absent.push(absent_owner),
         }
     }
     if solid.len() == references.len() {

@@ -80,14 +80,14 @@ pub(super) fn history(
     collisions: i32,
     plan: &mut Plan,
 ) -> Result<History, Collision> {
-    let own = parent.metadata.uid.as_deref().unwrap_or_default();
+    let owner_uid = parent.metadata.uid.as_deref().unwrap_or_default();
     let mut stored: Vec<Arc<ControllerRevision>> = view
-        .dependents_of(own)
+        .dependents_of(owner_uid)
         .filter_map(|object| match object {
             Object::ControllerRevision(revision) => Some(revision),
             _ => None,
         })
-        .filter(|it| controller_of(&it.metadata).is_some_and(|owner| owner.uid == own))
+        .filter(|it| controller_of(&it.metadata).is_some_and(|owner| owner.uid == owner_uid))
         .collect();
     stored.sort_by_key(|it| (it.revision, it.metadata.name.clone()));
     let data = data(desired);

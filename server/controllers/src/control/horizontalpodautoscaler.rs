@@ -235,9 +235,9 @@ fn compute_replicas(
         }
     }
     report.status.current_metrics = (!statuses.is_empty()).then_some(statuses);
-    let enough = max_replicas
+    let accepted = max_replicas
         .filter(|(max_replicas, _)| failures.is_empty() || *max_replicas >= context.replicas);
-    if let Some((replicas, metric)) = enough {
+    if let Some((replicas, metric)) = accepted {
         for failure in &failures {
             report.warn(failure.reason, &failure.message);
         }
@@ -324,8 +324,8 @@ impl Target {
         let none = Labels::new();
         let labels = self.selector.match_labels.as_ref().unwrap_or(&none);
         let pods = view.pods_labelled(namespace, labels).into_iter();
-        let own = pods.filter(|pod| selects(&self.selector, &pod.metadata));
-        own.cloned().collect()
+        let selected = pods.filter(|pod| selects(&self.selector, &pod.metadata));
+        selected.cloned().collect()
     }
 }
 

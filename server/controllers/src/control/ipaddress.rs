@@ -1,8 +1,8 @@
-//! IPAddress controller: maintains one IPAddress object for each Service cluster IP. IPAddress objects managed by
-//! others are left alone.
+//! IPAddress controller: maintains one IPAddress object for each Service cluster IP. IPAddress objects with a different
+//! `managed-by` label are left alone.
 //!
-//! Keys are IP addresses. The API server allocates them when it writes the Service, and these objects only reflect that
-//! allocation.
+//! Keys are IP addresses. The API server allocates a cluster IP when it writes the Service, and the IPAddress object
+//! only reflects that allocation.
 
 use std::net::IpAddr;
 

@@ -16,7 +16,7 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trireme_model::kinds::{self, Kind};
 
-use super::ownership::selecting;
+use super::ownership::matching_workloads;
 use super::pod_control::{Parent, without_finalizer};
 use super::replicas::workloads_for_pod;
 use super::{Controller, is_namespace_terminating, object_value, truncate_to_seconds};
@@ -64,7 +64,7 @@ impl Controller for JobController {
             let mut keys = matching_jobs(view, pod);
             if keys.is_empty() && is_tracked(pod) {
                 let namespace = pod.namespace.clone().unwrap_or_default();
-                keys.push(ObjectKey::new(namespace, named_job(pod)));
+                keys.push(ObjectKey::new(namespace, job_name_label(pod)));
             }
             keys
         })
@@ -93,8 +93,8 @@ impl Controller for JobController {
         };
         let selector = spec.selector.clone().unwrap_or_default();
         let pods = parent.claim_pods(view, &selector, |_| true, &mut plan);
-        // A terminating namespace waits for its pods before it deletes their Job, so remove the finalizers in that case
-        // too.
+        // The namespace controller waits for all pods to be deleted before it deletes their Job, so also remove the
+        // finalizers if the namespace is terminating.
         if is_finished(job)
             || parent.is_terminating()
             || is_namespace_terminating(view, &key.namespace)
@@ -134,7 +134,7 @@ impl Controller for JobController {
 
 /// Returns the Jobs whose selector matches an orphaned pod.
 fn matching_jobs(view: &View, pod: &ObjectMeta) -> Vec<ObjectKey> {
-    selecting(&view.objects.jobs, pod, |job| {
+    matching_workloads(&view.objects.jobs, pod, |job| {
         job.spec.as_ref()?.selector.as_ref().map(Cow::Borrowed)
     })
 }
@@ -147,7 +147,7 @@ fn is_tracked(pod: &ObjectMeta) -> bool {
 }
 
 /// Returns the Job name from the pod's label, or an empty string if it has none.
-fn named_job(pod: &ObjectMeta) -> &str {
+fn job_name_label(pod: &ObjectMeta) -> &str {
     let labels = pod.labels.as_ref();
     labels
         .and_then(|labels| labels.get(JOB_NAME_LABEL))
@@ -196,7 +196,7 @@ fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
                 name: owner.name.clone(),
                 uid: owner.uid.clone(),
             }],
-            None if named_job(metadata) != key.name => continue,
+            None if job_name_label(metadata) != key.name => continue,
             None if !matching_jobs(view, metadata).is_empty() => continue,
             None => Vec::new(),
         };

@@ -127,14 +127,14 @@ fn pending_services(view: &View) -> impl Iterator<Item = ObjectKey> + '_ {
 /// The IPs at which a Service is exposed, with the conditions and the event to report.
 struct Exposure {
     addresses: BTreeSet<IpAddr>,
-    findings: Vec<DesiredCondition>,
+    conditions: Vec<DesiredCondition>,
     event: Option<EventRecord>,
 }
 
 fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
     let mut exposure = Exposure {
         addresses: BTreeSet::new(),
-        findings: Vec::new(),
+        conditions: Vec::new(),
         event: None,
     };
     if !is_load_balancer(service) {
@@ -142,9 +142,9 @@ fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
     }
     let metadata = &service.metadata;
     let warning = |reason, message| EventRecord::warning(kinds::SERVICE, metadata, reason, message);
-    let finding = |holds, reason, message| DesiredCondition {
+    let pool_condition = |is_true, reason, message| DesiredCondition {
         type_: ADDRESS_FROM_POOL,
-        is_true: holds,
+        is_true,
         reason,
         message,
     };
@@ -158,20 +158,22 @@ fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
                 exposure.event = Some(event);
             }
             exposure.addresses.insert(address.into());
-            exposure.findings.push(finding(true, "Assigned", message));
+            exposure
+                .conditions
+                .push(pool_condition(true, "Assigned", message));
         }
         Allocation::Failed(error) => {
             let event_message = format!("Failed to assign an address: {error}");
             exposure.event = Some(warning("AllocationFailed", event_message));
             exposure
-                .findings
-                .push(finding(false, "AllocationFailed", error));
+                .conditions
+                .push(pool_condition(false, "AllocationFailed", error));
         }
         Allocation::Nodes => match ports::find_conflict(view, service) {
             Some(conflict) => {
                 let event_message = format!("Error syncing load balancer: {conflict}");
                 exposure.event = Some(warning("SyncLoadBalancerFailed", event_message));
-                exposure.findings.push(DesiredCondition {
+                exposure.conditions.push(DesiredCondition {
                     type_: PORTS_ERROR,
                     is_true: true,
                     reason: "PortsTaken",
@@ -219,7 +221,7 @@ impl Controller for LoadBalancerController {
             let service = |object: Option<&Object>| object.and_then(Object::service).cloned();
             let (before, now) = (service(before), service(after));
             let claim = |service: &Option<Arc<Service>>| ports::claim(view, service.as_ref()?);
-            let held = |service: &Option<Arc<Service>>| {
+            let allocated_ips = |service: &Option<Arc<Service>>| {
                 let service = service.as_ref();
                 service.map_or_else(Vec::new, |it| metallb::allocated_ips_typed(it))
             };
@@ -228,8 +230,11 @@ impl Controller for LoadBalancerController {
             if claim(&before) != claim(&now) {
                 return load_balancers(view).chain(own).collect();
             }
-            let kept = held(&now);
-            if held(&before).iter().any(|address| !kept.contains(address)) {
+            let current_ips = allocated_ips(&now);
+            if allocated_ips(&before)
+                .iter()
+                .any(|address| !current_ips.contains(address))
+            {
                 return pending_services(view).chain(own).collect();
             }
             return own.into_iter().collect();
@@ -282,7 +287,7 @@ impl Controller for LoadBalancerController {
         }
         let Exposure {
             addresses,
-            findings,
+            conditions: findings,
             event,
         } = expose(view, key, service);
         let desired: Vec<String> = addresses.iter().map(ToString::to_string).collect();
@@ -311,7 +316,7 @@ impl Controller for LoadBalancerController {
         let mut intent = Intent::new(
             NAME,
             format!(
-                "service {key} is reached at [{}] and says [{}]",
+                "service {key} should have ingress IPs [{}], but its status lists [{}]",
                 desired.join(", "),
                 published.join(", ")
             ),

@@ -16,7 +16,8 @@ const NAME: &str = "namespace-controller";
 const FINALIZER: &str = "kubernetes";
 const TERMINATING: &str = "Terminating";
 
-/// Maximum number of deletions per reconciliation. The next one continues once the view reflects them.
+/// Maximum number of deletions per reconciliation. The next reconciliation continues once the view reflects these
+/// deletions.
 const MAX_DELETIONS: usize = 500;
 
 pub(crate) struct NamespaceController;

@@ -31,7 +31,7 @@ fn free_subnets(
     used: &[IpRange],
 ) -> impl Iterator<Item = IpRange> {
     let parts = cidr.into_iter().flat_map(move |cidr| cidr.subnets(prefix));
-    parts.filter(move |part| !used.iter().any(|taken| taken.overlaps(part)))
+    parts.filter(move |part| !used.iter().any(|allocated| allocated.overlaps(part)))
 }
 
 /// Returns a node's pod CIDRs, primary IP family first.
@@ -56,10 +56,10 @@ fn pod_cidrs(node: &Node) -> Vec<IpRange> {
 impl NodeIpamController {
     /// Returns the cluster CIDRs, primary IP family first, each with the prefix length of a node's subnet.
     fn cluster_cidrs(&self) -> impl Iterator<Item = (IpRange, u8)> {
-        let named = self.cluster_cidr.split(',');
-        let named = named.filter_map(|text| text.parse::<IpRange>().ok());
+        let configured = self.cluster_cidr.split(',');
+        let configured = configured.filter_map(|text| text.parse::<IpRange>().ok());
         let secondary = self.ipv6.filter(|_| !self.cluster_cidr.contains(':'));
-        let all = named.chain(secondary.map(|ipv6| ipv6.pods));
+        let all = configured.chain(secondary.map(|ipv6| ipv6.pods));
         all.map(|cidr| match cidr.is_ipv6() {
             true => (cidr, NODE_PREFIX_IPV6),
             false => (cidr, self.node_prefix),
@@ -67,19 +67,22 @@ impl NodeIpamController {
     }
 
     fn needs_cidr(&self, node: &Node) -> bool {
-        let own = pod_cidrs(node);
+        let node_cidrs = pod_cidrs(node);
         let annotations = node.metadata.annotations.as_ref();
         let is_annotated =
             self.ipv6.is_none() || annotations.is_some_and(|all| all.contains_key(IPV6_ANNOTATION));
         let mut further = self.cluster_cidrs().skip(1);
-        let is_complete =
-            !own.is_empty() && is_annotated && further.all(|(cidr, _)| has_family(&own, &cidr));
+        let is_complete = !node_cidrs.is_empty()
+            && is_annotated
+            && further.all(|(cidr, _)| has_family(&node_cidrs, &cidr));
         !is_complete && node.metadata.deletion_timestamp.is_none()
     }
 }
 
-fn has_family(own: &[IpRange], of: &IpRange) -> bool {
-    own.iter().any(|range| range.is_ipv6() == of.is_ipv6())
+fn has_family(node_cidrs: &[IpRange], cidr: &IpRange) -> bool {
+    node_cidrs
+        .iter()
+        .any(|range| range.is_ipv6() == cidr.is_ipv6())
 }
 
 impl Controller for NodeIpamController {
@@ -121,15 +124,17 @@ impl Controller for NodeIpamController {
         for node in view.nodes().filter(|node| self.needs_cidr(node)) {
             let metadata = &node.metadata;
             let name = metadata.name.clone().unwrap_or_default();
-            let mut own = pod_cidrs(node);
-            let known = own.len();
-            if own.is_empty() {
-                own.extend(first_parts.next());
+            let mut node_cidrs = pod_cidrs(node);
+            let initial_count = node_cidrs.len();
+            if node_cidrs.is_empty() {
+                node_cidrs.extend(first_parts.next());
             }
-            if !own.is_empty() && second.is_some_and(|(cidr, _)| !has_family(&own, &cidr)) {
-                own.extend(second_parts.next());
+            if !node_cidrs.is_empty()
+                && second.is_some_and(|(cidr, _)| !has_family(&node_cidrs, &cidr))
+            {
+                node_cidrs.extend(second_parts.next());
             }
-            if own.len() < 1 + usize::from(second.is_some()) {
+            if node_cidrs.len() < 1 + usize::from(second.is_some()) {
                 plan.push(
                     Intent::new(NAME, "the cluster CIDR is exhausted", Action::Record).with_event(
                         EventRecord::warning(
@@ -140,14 +145,14 @@ impl Controller for NodeIpamController {
                         ),
                     ),
                 );
-                if own.len() == known {
+                if node_cidrs.len() == initial_count {
                     continue;
                 }
             }
-            let own: Vec<String> = own.iter().map(IpRange::to_string).collect();
+            let node_cidrs: Vec<String> = node_cidrs.iter().map(IpRange::to_string).collect();
             let mut patch = json!({
                 "metadata": {"uid": metadata.uid},
-                "spec": {"podCIDR": own.first(), "podCIDRs": own},
+                "spec": {"podCIDR": node_cidrs.first(), "podCIDRs": node_cidrs},
             });
             if let Some(ipv6) = &self.ipv6 {
                 patch["metadata"]["annotations"] = json!({IPV6_ANNOTATION: ipv6.to_string()});

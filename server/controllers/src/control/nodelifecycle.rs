@@ -92,8 +92,8 @@ impl Controller for NodeLifecycleController {
         if kind == kinds::NODE {
             return vec![ObjectKey::cluster(name)];
         }
-        // Ignore the lease renewals of a healthy node. Its requeue timer checks them when the grace period would
-        // expire.
+        // Ignore the lease renewals of a healthy node. Such a node is already requeued for the time at which its grace
+        // period would expire.
         let lease = kind == kinds::LEASE && after.key().namespace == NODE_LEASE_NAMESPACE;
         let unhealthy = || {
             view.node(&name)
@@ -128,7 +128,7 @@ impl Controller for NodeLifecycleController {
                 mark_pods_not_ready(view, &key.name, &mut plan);
             }
             if mark_unknown(view, node, &mut plan) {
-                // The taints are a write to the same object, so update them once the view reflects this status.
+                // Updating the taints writes the same Node object, so wait until the view reflects this status update.
                 return plan;
             }
         }
@@ -263,10 +263,10 @@ fn desired_taints(
     };
     if let Some(key) = unhealthy {
         desired.push((key, NO_SCHEDULE));
-        let has = no_execute_taint(node).is_some();
+        let has_taint = no_execute_taint(node).is_some();
         // A node that has never reported a `Ready` condition has no pods to evict.
         let known = ready_status(node).is_some();
-        let evict = if has {
+        let evict = if has_taint {
             !disruption.full_disruption
         } else {
             disruption.may_evict() && disruption.eviction_delay.is_zero()

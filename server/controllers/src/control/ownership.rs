@@ -27,7 +27,7 @@ pub(crate) fn controller_reference(kind: &Kind, owner: &ObjectMeta) -> OwnerRefe
 }
 
 /// Returns the workloads in the object's namespace whose selector matches it, and which may therefore adopt it.
-pub(crate) fn selecting<T>(
+pub(crate) fn matching_workloads<T>(
     workloads: &BTreeMap<ObjectKey, Arc<T>>,
     object: &ObjectMeta,
     selector: impl Fn(&T) -> Option<Cow<'_, LabelSelector>>,
@@ -118,7 +118,7 @@ pub(crate) fn without_finalizer(
     finalizer: &str,
 ) -> Intent {
     let mut remaining = object.finalizers.clone().unwrap_or_default();
-    remaining.retain(|own| own != finalizer);
+    remaining.retain(|existing| existing != finalizer);
     set_finalizers(controller, reason, kind, object, &remaining)
 }
 
@@ -204,15 +204,15 @@ pub(crate) fn protect(
     plan: &mut Plan,
 ) {
     let mut finalizers = metadata.finalizers.clone().unwrap_or_default();
-    let has = finalizers.iter().any(|own| own == finalizer);
+    let has_finalizer = finalizers.iter().any(|existing| existing == finalizer);
     let terminating = metadata.deletion_timestamp.is_some();
-    let cause = match (has, terminating, used) {
+    let cause = match (has_finalizer, terminating, used) {
         (false, false, _) => {
             finalizers.push(finalizer.to_owned());
             "the object needs its protection finalizer"
         }
         (true, true, false) => {
-            finalizers.retain(|own| own != finalizer);
+            finalizers.retain(|existing| existing != finalizer);
             "the terminating object is no longer in use"
         }
         _ => return,

@@ -21,7 +21,8 @@ const NAME: &str = "pod-garbage-collector";
 
 /// Number of terminated pods kept for inspection: the default of `--terminated-pod-gc-threshold` in Kubernetes.
 const MAX_FINISHED_PODS: usize = 12_500;
-/// Maximum number of deletions per reconciliation. The next one continues once the view reflects them.
+/// Maximum number of deletions per reconciliation. The next reconciliation continues once the view reflects these
+/// deletions.
 const MAX_DELETIONS: usize = 500;
 /// How long pods are kept after their Node object disappears, as in Kubernetes. A node that was deleted by mistake can
 /// register again and keep them running.
@@ -47,9 +48,9 @@ impl Controller for PodGcController {
     ) -> Vec<ObjectKey> {
         if kind == kinds::NODE {
             let changed = before.or(after).map(Object::key);
-            let gone =
+            let node_lost =
                 after.is_none() || after.and_then(Object::node).is_some_and(is_out_of_service);
-            return changed.filter(|_| gone).into_iter().collect();
+            return changed.filter(|_| node_lost).into_iter().collect();
         }
         let Some(Object::Pod(pod)) = after else {
             return Vec::new();
@@ -111,7 +112,7 @@ impl Controller for PodGcController {
                         return plan;
                     }
                     for pod in view.pods_on(&key.name).take(MAX_DELETIONS) {
-                        let gone = Absent {
+                        let node_lost = Absent {
                             kind: kinds::NODE.clone(),
                             namespace: String::new(),
                             name: key.name.clone(),
@@ -121,7 +122,7 @@ impl Controller for PodGcController {
                             view,
                             pod,
                             "the pod's node no longer exists",
-                            Some(gone),
+                            Some(node_lost),
                             &mut plan,
                         );
                     }

@@ -17,8 +17,8 @@ use crate::pod::{availability, is_active, is_finished, is_ready, is_terminating}
 use crate::view::{Object, View, controller_of};
 pub(super) use ranking::pods_to_delete;
 
-/// Maximum number of pods that one reconciliation creates or deletes, as in Kubernetes. The next one continues once the
-/// view reflects them.
+/// Maximum number of pods that one reconciliation creates or deletes, as in Kubernetes. The next reconciliation
+/// continues once the view reflects these writes.
 pub(super) const BURST_REPLICAS: usize = 500;
 
 /// A ReplicaSet or ReplicationController, reduced to the fields that determine its pods.
@@ -41,13 +41,13 @@ pub(super) struct Counts<'a> {
     pub create_error: Option<&'a str>,
 }
 
-/// Returns the workloads of one kind to reconcile after a pod change: the pod's controller or, for an orphan, all those
-/// that `selecting` returns.
+/// Returns the workloads of one kind to reconcile after a pod change: the pod's controller or, for an orphan, all
+/// workloads that `matching` returns.
 pub(super) fn workloads_for_pod(
     kind: &Kind,
     before: Option<&Object>,
     after: Option<&Object>,
-    selecting: impl Fn(&ObjectMeta) -> Vec<ObjectKey>,
+    matching: impl Fn(&ObjectMeta) -> Vec<ObjectKey>,
 ) -> Vec<ObjectKey> {
     let mut keys = Vec::new();
     for object in [before, after].into_iter().flatten() {
@@ -58,7 +58,7 @@ pub(super) fn workloads_for_pod(
                 keys.push(ObjectKey::new(namespace, owner.name.clone()));
             }
             Some(_) => {}
-            None => keys.extend(selecting(metadata)),
+            None => keys.extend(matching(metadata)),
         }
     }
     keys.sort();
@@ -106,8 +106,9 @@ fn count<'v>(
     let template_labels = template.and_then(|metadata| metadata.labels.as_ref());
     let (mut labelled, mut ready, mut available) = (0, 0, 0);
     for pod in active {
-        let own = pod.metadata.labels.as_ref();
-        let has = |(name, value)| own.and_then(|own| own.get(name)) == Some(value);
+        let pod_labels = pod.metadata.labels.as_ref();
+        let has =
+            |(name, value)| pod_labels.and_then(|pod_labels| pod_labels.get(name)) == Some(value);
         labelled += i32::from(template_labels.into_iter().flatten().all(has));
         ready += i32::from(is_ready(pod));
         match availability(pod, workload.min_ready_seconds, view.now()) {

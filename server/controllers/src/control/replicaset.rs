@@ -7,7 +7,7 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStat
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trireme_model::kinds::{self, Kind};
 
-use super::ownership::selecting;
+use super::ownership::matching_workloads;
 use super::pod_control::Parent;
 use super::replicas::{Counts, ReplicatedWorkload, manage_replicas, workloads_for_pod};
 use super::{Controller, object_value, truncate_to_seconds};
@@ -38,7 +38,7 @@ impl Controller for ReplicaSetController {
             return Vec::new();
         }
         workloads_for_pod(kinds::REPLICA_SET, before, after, |pod| {
-            selecting(&view.objects.replica_sets, pod, |set| {
+            matching_workloads(&view.objects.replica_sets, pod, |set| {
                 Some(Cow::Borrowed(&set.spec.as_ref()?.selector))
             })
         })

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use trireme_model::kinds::{self, Kind};
 
-use super::ownership::selecting;
+use super::ownership::matching_workloads;
 use super::pod_control::Parent;
 use super::replicas::{Counts, ReplicatedWorkload, manage_replicas, workloads_for_pod};
 use super::{Controller, object_value, truncate_to_seconds};
@@ -49,10 +49,10 @@ impl Controller for ReplicationManager {
         if kind != kinds::POD {
             return Vec::new();
         }
-        let own = kinds::REPLICATION_CONTROLLER;
-        workloads_for_pod(own, before, after, |pod| {
+        let owner_kind = kinds::REPLICATION_CONTROLLER;
+        workloads_for_pod(owner_kind, before, after, |pod| {
             let controllers = &view.objects.replication_controllers;
-            selecting(controllers, pod, |controller| {
+            matching_workloads(controllers, pod, |controller| {
                 controller.spec.as_ref().map(selector).map(Cow::Owned)
             })
         })

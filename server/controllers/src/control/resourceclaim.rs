@@ -39,10 +39,10 @@ impl Controller for ResourceClaimController {
         match after.or(before) {
             Some(Object::Pod(pod)) if claims_of(pod).next().is_some() => vec![key(pod)],
             Some(Object::ResourceClaim(claim)) => {
-                let own = ObjectKey::of(&claim.metadata);
+                let claim_key = ObjectKey::of(&claim.metadata);
                 let owner = controller_of(&claim.metadata)
-                    .map(|it| ObjectKey::new(&*own.namespace, &*it.name));
-                view.pods_claiming(&own)
+                    .map(|it| ObjectKey::new(&*claim_key.namespace, &*it.name));
+                view.pods_claiming(&claim_key)
                     .into_iter()
                     .map(key)
                     .chain(owner)

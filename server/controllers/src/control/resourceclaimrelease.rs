@@ -1,6 +1,6 @@
 //! ResourceClaim release controller (DRA): cleans up after pods that have stopped, one step per reconciliation. It
-//! removes their reservations, deallocates the claim with the last one, deletes the claim if it was generated for one
-//! pod, and removes its finalizer.
+//! removes their reservations, deallocates the claim when the last reservation is removed, deletes the claim if it was
+//! generated for one pod, and removes the claim's finalizer.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
@@ -44,9 +44,10 @@ impl Controller for ResourceClaimReleaseController {
                             .iter()
                             .map(|it| ObjectKey::of(&it.metadata)),
                     );
-                    let own = view.dependents_of(pod.metadata.uid.as_deref().unwrap_or_default());
+                    let owned = view.dependents_of(pod.metadata.uid.as_deref().unwrap_or_default());
                     keys.extend(
-                        own.filter(|it| it.kind() == kinds::RESOURCE_CLAIM)
+                        owned
+                            .filter(|it| it.kind() == kinds::RESOURCE_CLAIM)
                             .map(|it| it.key()),
                     );
                 }
@@ -148,7 +149,8 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
             )
         });
     }
-    // Keep the finalizer while a pod may still need the claim, because the scheduler adds it before allocating devices.
+    // Keep the finalizer while a pod may still need the claim. The scheduler adds the finalizer before it allocates
+    // devices, so removing it here would undo that step.
     let is_awaited = owner.is_some()
         || view
             .pods_claiming(key)

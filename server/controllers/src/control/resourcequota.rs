@@ -68,7 +68,7 @@ impl Controller for ResourceQuotaController {
         }
         let used = tally.used();
         let old = quota.status.clone().unwrap_or_default();
-        // Compare parsed quantities, because one value has several spellings.
+        // Compare parsed quantities, because the same value can be written in several ways, such as `1Gi` and `1024Mi`.
         if old.hard.unwrap_or_default() == hard && read(old.used.as_ref()) == used {
             return plan;
         }
@@ -103,8 +103,8 @@ fn count(view: &View, kind: &Kind, namespace: &str, tally: &mut Tally<'_>, plan:
     if kind == kinds::POD {
         for (_, pod) in in_namespace(&objects.pods, namespace) {
             tally.add(kind, Subject::Pod(pod), now);
-            if let Some(over) = usage_ends_at(pod).filter(|over| *over > now) {
-                plan.requeue(over.duration_since(now));
+            if let Some(ends_at) = usage_ends_at(pod).filter(|ends_at| *ends_at > now) {
+                plan.requeue(ends_at.duration_since(now));
             }
         }
     } else if kind == kinds::SERVICE {

@@ -1,6 +1,6 @@
 //! Service account token controller: populates each Secret of type `kubernetes.io/service-account-token` with a token
-//! for the ServiceAccount that it names, and deletes the Secret with that account. After a CA rotation, it updates
-//! `ca.crt` and keeps the token.
+//! for the ServiceAccount in its annotation, and deletes the Secret when that ServiceAccount is deleted. After a CA
+//! rotation, it updates `ca.crt` and keeps the token.
 
 use std::collections::BTreeMap;
 
@@ -56,10 +56,10 @@ impl Controller for TokensController {
             return Vec::new();
         }
         let secrets = view.secrets(&key.namespace);
-        let names =
+        let belongs_to_account =
             |secret: &SecretSummary| account(secret).is_some_and(|(name, _)| name == key.name);
         secrets
-            .filter(|(_, secret)| names(secret))
+            .filter(|(_, secret)| belongs_to_account(secret))
             .map(|(key, _)| key.clone())
             .collect()
     }

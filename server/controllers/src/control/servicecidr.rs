@@ -100,7 +100,7 @@ impl Controller for ServiceCidrController {
         if kind != kinds::SERVICE && kind != kinds::SERVICE_CIDR {
             return Vec::new();
         }
-        let own = after
+        let changed = after
             .filter(|_| kind == kinds::SERVICE_CIDR)
             .map(Object::key);
         let terminating = view
@@ -108,7 +108,10 @@ impl Controller for ServiceCidrController {
             .service_cidrs
             .iter()
             .filter(|(_, it)| is_terminating(it));
-        terminating.map(|(key, _)| key.clone()).chain(own).collect()
+        terminating
+            .map(|(key, _)| key.clone())
+            .chain(changed)
+            .collect()
     }
 
     fn reconcile(&self, view: &View, key: &ObjectKey, _seed: u64) -> Plan {

@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time
 use super::truncate_to_seconds;
 use crate::view::View;
 
-/// A condition that a controller wants a Service to have.
+/// A condition that a controller should set on a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DesiredCondition {
     pub type_: &'static str,
@@ -47,28 +47,28 @@ impl DesiredCondition {
     }
 }
 
-/// Returns the Service's conditions, with those of the types in `own` replaced by `findings`.
+/// Returns the Service's conditions, with the conditions whose type is in `managed_types` replaced by `desired`.
 pub(super) fn conditions(
     view: &View,
     service: &Service,
-    own: &[&str],
-    mut findings: Vec<DesiredCondition>,
+    managed_types: &[&str],
+    mut desired: Vec<DesiredCondition>,
 ) -> Option<Vec<Condition>> {
     let old = service.status.iter();
     let old = old.flat_map(|status| status.conditions.iter().flatten());
     let mut conditions: Vec<Condition> = Vec::new();
     for existing in old {
-        if !own.contains(&existing.type_.as_str()) {
+        if !managed_types.contains(&existing.type_.as_str()) {
             conditions.push(existing.clone());
             continue;
         }
-        let position = findings.iter().position(|it| it.type_ == existing.type_);
+        let position = desired.iter().position(|it| it.type_ == existing.type_);
         if let Some(position) = position {
-            let finding = findings.remove(position);
-            conditions.push(finding.into_condition(view, &service.metadata, Some(existing)));
+            let condition = desired.remove(position);
+            conditions.push(condition.into_condition(view, &service.metadata, Some(existing)));
         }
     }
-    let new = findings.into_iter();
-    conditions.extend(new.map(|finding| finding.into_condition(view, &service.metadata, None)));
+    let new = desired.into_iter();
+    conditions.extend(new.map(|condition| condition.into_condition(view, &service.metadata, None)));
     (!conditions.is_empty()).then_some(conditions)
 }

@@ -41,8 +41,8 @@ fn template(object: &Object) -> Option<&PodTemplateSpec> {
     }
 }
 
-/// Returns the pod template of a top-level workload. Returns `None` for an owned workload, because its template may be
-/// outdated and its owner's describes future pods.
+/// Returns the pod template of a top-level workload. Returns `None` for an owned workload, such as a Deployment's
+/// ReplicaSet: its template may be outdated, and the owner's template describes the future pods.
 fn source(object: &Object) -> Option<Source> {
     let owners = object.metadata().owner_references.iter().flatten();
     if owners.count() > 0 {
@@ -98,13 +98,13 @@ fn target_errors(view: &View, namespace: &str, service: &Service) -> Vec<Problem
             spec,
         ))
     });
-    let mut known: Vec<Source> = pods.collect();
-    let errors = service_targets::problems(service, &known);
+    let mut pod_sources: Vec<Source> = pods.collect();
+    let errors = service_targets::problems(service, &pod_sources);
     if errors.is_empty() {
         return errors;
     }
-    known.extend(sources(view, namespace));
-    service_targets::problems(service, &known)
+    pod_sources.extend(sources(view, namespace));
+    service_targets::problems(service, &pod_sources)
 }
 
 fn to_condition(error: Problem) -> DesiredCondition {
@@ -174,16 +174,16 @@ impl Controller for ServiceTargetController {
             plan.requeue(GRACE_PERIOD - age);
             return plan;
         }
-        let findings: Vec<DesiredCondition> = errors.into_iter().map(to_condition).collect();
-        let reported = findings.first().cloned();
-        let new = conditions(view, service, &[SELECTOR_ERROR, PORT_ERROR], findings);
+        let desired: Vec<DesiredCondition> = errors.into_iter().map(to_condition).collect();
+        let reported = desired.first().cloned();
+        let new = conditions(view, service, &[SELECTOR_ERROR, PORT_ERROR], desired);
         if old == new.as_ref() {
             return plan;
         }
         let mut updated = Service::clone(service);
         updated.status.get_or_insert_default().conditions = new;
         let reason = match &reported {
-            Some(finding) => format!("Service {key} has no backends: {}", finding.message),
+            Some(condition) => format!("Service {key} has no backends: {}", condition.message),
             None => format!("Service {key} has backends again"),
         };
         let mut intent = Intent::new(
@@ -194,12 +194,12 @@ impl Controller for ServiceTargetController {
                 object: object_value(&updated),
             },
         );
-        if let Some(finding) = reported {
+        if let Some(condition) = reported {
             intent = intent.with_event(EventRecord::warning(
                 kinds::SERVICE,
                 metadata,
-                finding.reason,
-                format!("Service has no backends: {}", finding.message),
+                condition.reason,
+                format!("Service has no backends: {}", condition.message),
             ));
         }
         plan.push(intent);

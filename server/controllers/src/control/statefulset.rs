@@ -16,7 +16,7 @@ use trireme_model::kinds::{self, Kind};
 use super::deployment::resolve_int_or_percent;
 use super::history::{Collision, HASH_LABEL, History, history};
 use super::nodelifecycle::ready_status;
-use super::ownership::selecting;
+use super::ownership::matching_workloads;
 use super::pod_control::Parent;
 use super::replicas::workloads_for_pod;
 use super::{Controller, is_namespace_terminating, nonzero, object_value};
@@ -53,7 +53,7 @@ impl Controller for StatefulSetController {
             return Vec::new();
         }
         workloads_for_pod(kinds::STATEFUL_SET, before, after, |pod| {
-            selecting(&view.objects.stateful_sets, pod, |set| {
+            matching_workloads(&view.objects.stateful_sets, pod, |set| {
                 Some(Cow::Borrowed(&set.spec.as_ref()?.selector))
             })
         })
@@ -178,8 +178,8 @@ impl<'a> Reconciliation<'a> {
     fn partition(&self) -> i32 {
         let strategy = self.spec.update_strategy.as_ref();
         let rolling = strategy.and_then(|it| it.rolling_update.as_ref());
-        let kept = rolling.and_then(|it| it.partition).unwrap_or(0);
-        self.ordinals().start.saturating_add(kept)
+        let offset = rolling.and_then(|it| it.partition).unwrap_or(0);
+        self.ordinals().start.saturating_add(offset)
     }
 
     fn is_available(&self, pod: &Pod, plan: &mut Plan) -> bool {
@@ -212,7 +212,8 @@ impl<'a> Reconciliation<'a> {
             let counted = alive.iter().filter(|pod| counts(pod)).count();
             i32::try_from(counted).unwrap_or(i32::MAX)
         };
-        let of = |name: &str| count(&|pod| !is_terminating(pod) && revision_of(pod) == Some(name));
+        let count_with_revision =
+            |name: &str| count(&|pod| !is_terminating(pod) && revision_of(pod) == Some(name));
         let available = alive
             .iter()
             .filter(|pod| self.is_available(pod, plan))
@@ -221,8 +222,8 @@ impl<'a> Reconciliation<'a> {
             replicas: count(&|_| true),
             ready_replicas: nonzero(count(&|pod| is_ready(pod))),
             available_replicas: Some(i32::try_from(available).unwrap_or(i32::MAX)),
-            current_replicas: nonzero(of(&current)),
-            updated_replicas: nonzero(of(newest)),
+            current_replicas: nonzero(count_with_revision(&current)),
+            updated_replicas: nonzero(count_with_revision(newest)),
             current_revision: Some(current),
             update_revision: Some(newest.clone()),
             collision_count: Some(old.collision_count.unwrap_or(0)),
@@ -299,8 +300,8 @@ impl<'a> Reconciliation<'a> {
         let is_healthy = |pod: &Arc<Pod>| is_ready(pod) && !is_terminating(pod);
         let first_unhealthy = surplus.iter().find(|pod| !is_healthy(pod));
         for pod in surplus.iter().rev() {
-            // Delete an unhealthy pod only if it is the first unhealthy one, because lower ordinals may be waiting for
-            // it.
+            // Delete an unhealthy pod only if it is the unhealthy excess pod with the lowest ordinal. Any other may be
+            // unhealthy only because it depends on a pod with a lower ordinal.
             let is_first = first_unhealthy.is_some_and(|it| Arc::ptr_eq(it, pod));
             let can_delete = !in_order || is_healthy(pod) || is_first;
             if !is_terminating(pod) && can_delete {

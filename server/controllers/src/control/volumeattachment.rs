@@ -103,13 +103,14 @@ impl Controller for AttachDetachController {
             .volume(&key.name)
             .and_then(|volume| Some((volume, csi_source(volume)?)))
         else {
-            // The CSI attacher blocks the deletion of an attached PV, so this one was force-deleted.
+            // The CSI attacher blocks the deletion of an attached PV, so this PV was force-deleted. Delete its
+            // remaining VolumeAttachments.
             let remaining = view.attachments_of(&key.name);
-            let ours = |it: &&Arc<VolumeAttachment>| {
+            let is_managed = |it: &&Arc<VolumeAttachment>| {
                 let name = it.metadata.name.as_deref();
                 it.metadata.deletion_timestamp.is_none() && name.is_some_and(is_attachment_name)
             };
-            for attachment in remaining.filter(ours) {
+            for attachment in remaining.filter(is_managed) {
                 plan.push(delete_attachment(
                     attachment,
                     "the PV was deleted".to_owned(),

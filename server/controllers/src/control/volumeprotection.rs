@@ -1,5 +1,5 @@
-//! Storage protection controller: blocks the deletion of PVCs that pods use, bound PVs, and VolumeAttributesClasses
-//! that either references.
+//! Storage protection controller: blocks the deletion of PVCs that pods use, of bound PVs, and of
+//! VolumeAttributesClasses that a PVC or PV references.
 //!
 //! Keys are `<namespace>/<claim>`, or the name of a PV or class. The API server adds the protection finalizer on
 //! creation. This controller adds it to objects created by older releases, and removes it once an object is terminating
@@ -79,8 +79,8 @@ impl Controller for VolumeProtectionController {
     ) -> Vec<ObjectKey> {
         if kind == kinds::PERSISTENT_VOLUME_CLAIM || kind == kinds::PERSISTENT_VOLUME {
             let both = [before, after].into_iter().flatten();
-            let own = after.map(Object::key).into_iter();
-            return own.chain(both.flat_map(classes)).collect();
+            let changed = after.map(Object::key).into_iter();
+            return changed.chain(both.flat_map(classes)).collect();
         }
         if kind == kinds::VOLUME_ATTRIBUTES_CLASS {
             return after.map(Object::key).into_iter().collect();

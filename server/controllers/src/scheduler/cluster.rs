@@ -34,7 +34,8 @@ pub(super) struct NodeState<'a> {
     pub soft_taints: Vec<&'a Taint>,
 }
 
-/// The topology domains of one topology key. Each distinct label value has an index, and `of_node` maps nodes to them.
+/// The topology domains of one topology key. Each distinct label value has an index, and `of_node` maps each node to
+/// the index of its domain.
 #[derive(Clone, Default)]
 pub(super) struct Domains {
     pub key: String,
@@ -54,7 +55,7 @@ pub(super) struct Cluster<'a> {
     lowest_priority: Option<i32>,
     domains: BTreeMap<String, Arc<Domains>>,
     /// Cache of the nodes that have each image, keyed by the image name in the pod spec. `None` if no node has it.
-    holders: BTreeMap<String, Option<Arc<ImageNodes>>>,
+    image_nodes: BTreeMap<String, Option<Arc<ImageNodes>>>,
     /// PVs that this plan has assigned to PVCs.
     pub assigned_volumes: BTreeSet<String>,
     /// The node that this plan has selected for each PVC to be provisioned.
@@ -137,7 +138,7 @@ impl<'a> Cluster<'a> {
             next_start,
             lowest_priority: None,
             domains: BTreeMap::new(),
-            holders: BTreeMap::new(),
+            image_nodes: BTreeMap::new(),
             assigned_volumes: BTreeSet::new(),
             selected_nodes: BTreeMap::new(),
             yielding_pods: BTreeSet::new(),
@@ -179,12 +180,12 @@ impl<'a> Cluster<'a> {
     }
 
     /// Returns the nodes that have an image, or `None` if no node does.
-    pub fn holders(&mut self, image: &str) -> Option<Arc<ImageNodes>> {
-        if let Some(cached) = self.holders.get(image) {
+    pub fn image_nodes(&mut self, image: &str) -> Option<Arc<ImageNodes>> {
+        if let Some(cached) = self.image_nodes.get(image) {
             return cached.clone();
         }
         let found = ImageNodes::find(self.view, &self.nodes, image).map(Arc::new);
-        self.holders.insert(image.to_owned(), found.clone());
+        self.image_nodes.insert(image.to_owned(), found.clone());
         found
     }
 

@@ -12,7 +12,7 @@ use super::image_locality::Images;
 use super::interpod::PodAffinityState;
 use super::spread::{self, HardSpread, SoftSpread};
 use super::volume_binding::PodVolumes;
-use super::{named_scheduler, nodeaffinity, toleration};
+use super::{nodeaffinity, scheduler_name_of, toleration};
 use crate::key::ObjectKey;
 use crate::view::PodDemand;
 
@@ -52,7 +52,7 @@ impl<'a> CycleState<'a> {
             effect: "NoSchedule".to_owned(),
             ..Taint::default()
         };
-        let scheduler = cluster.schedulers.or_default(named_scheduler(pod));
+        let scheduler = cluster.schedulers.or_default(scheduler_name_of(pod));
         let constraints = spread::constraints(cluster, &scheduler, pod, spec);
         let hard_spread = spread::hard(cluster, pod, spec, &constraints);
         let (soft_spread, spread_needs_all_labels) =
@@ -86,7 +86,8 @@ impl<'a> CycleState<'a> {
             && self.demand.host_ports.is_empty()
     }
 
-    /// Removes another pod from its node's topology spread and affinity counts (`by` = -1), or adds it back (1).
+    /// Removes the pod `other` from its node's topology spread and affinity counts (`by` = -1), or adds it back (`by` =
+    /// 1).
     pub fn adjust(&mut self, cluster: &Cluster<'_>, other: &Pod, node: usize, by: i32) {
         if self.hard_spread.iter().all(|it| it.has_label(node)) {
             for constraint in &mut self.hard_spread {

@@ -50,8 +50,8 @@ impl<'a> Diagnosis<'a> {
 
     pub fn add(&mut self, rejection: Rejection<'a>) {
         self.resolvable += usize::from(rejection.is_resolvable());
-        let mut known = self.rejections.iter_mut();
-        match known.find(|(known, _)| known.has_same_reasons(&rejection)) {
+        let mut existing = self.rejections.iter_mut();
+        match existing.find(|(existing, _)| existing.has_same_reasons(&rejection)) {
             Some((_, count)) => *count += 1,
             None => self.rejections.push((rejection, 1)),
         }

@@ -28,7 +28,7 @@ use request::{Request, Selectors};
 use search::{Pick, SearchBudget};
 
 use super::cluster::{Cluster, NodeState};
-use super::{named_scheduler, nodeaffinity};
+use super::{nodeaffinity, scheduler_name_of};
 use crate::dra::{allocation_of, consumers, eviction, key_in_pod_namespace};
 use crate::key::ObjectKey;
 use crate::view::View;
@@ -43,7 +43,7 @@ const FIRST_ALTERNATIVE_SCORE: i64 = 8;
 pub(super) struct Devices {
     /// The available devices, loaded when the first pod needs them.
     inventory: Option<Rc<Inventory>>,
-    stock: Rc<Availability>,
+    availability: Rc<Availability>,
     /// ResourceClaims as this plan will write them.
     planned: Rc<BTreeMap<ObjectKey, Arc<ResourceClaim>>>,
     selectors: Rc<Selectors>,
@@ -98,10 +98,11 @@ struct PodRequests {
 pub(super) struct Claims {
     /// The pod's extended resources that a DeviceClass can provide.
     classes: extended::Classes,
-    /// The pod's claims, keyed by the set of those extended resources for which a node has no device plugin.
+    /// The pod's claims and requests for each kind of node. The key lists the pod's extended resources for which such a
+    /// node has no device plugin, because those resources need a generated claim.
     requests: BTreeMap<Vec<String>, Result<PodRequests, AllocationFailure>>,
     inventory: Rc<Inventory>,
-    stock: Rc<Availability>,
+    availability: Rc<Availability>,
     budget: SearchBudget,
     /// Cached result for each evaluated node, because preemption evaluates a node repeatedly.
     results: RefCell<BTreeMap<usize, Result<i64, Rc<AllocationFailure>>>>,
@@ -118,7 +119,7 @@ impl Claims {
         if needs_none
             || !cluster
                 .schedulers
-                .or_default(named_scheduler(pod))
+                .or_default(scheduler_name_of(pod))
                 .filters_by(PLUGIN)
         {
             return None;
@@ -134,10 +135,12 @@ impl Claims {
         let devices = &mut cluster.devices;
         let mut pod_requests = BTreeMap::new();
         for resources in variants {
-            let own = extended::claim(pod, &classes, &resources);
+            let generated = extended::claim(pod, &classes, &resources);
             pod_requests.insert(
                 resources,
-                own.and_then(|own| PodRequests::of(view, devices, pod, own.map(|it| it.0))),
+                generated.and_then(|generated| {
+                    PodRequests::of(view, devices, pod, generated.map(|it| it.0))
+                }),
             );
         }
         let searches = pod_requests
@@ -145,14 +148,15 @@ impl Claims {
             .flatten()
             .any(|it| !it.requests.is_empty());
         if searches && devices.inventory.is_none() {
-            let (inventory, stock) = Inventory::of(view);
-            (devices.inventory, devices.stock) = (Some(Rc::new(inventory)), Rc::new(stock));
+            let (inventory, availability) = Inventory::of(view);
+            (devices.inventory, devices.availability) =
+                (Some(Rc::new(inventory)), Rc::new(availability));
         }
         Some(Box::new(Claims {
             classes,
             requests: pod_requests,
             inventory: devices.inventory.clone().unwrap_or_default(),
-            stock: devices.stock.clone(),
+            availability: devices.availability.clone(),
             budget: SearchBudget::within(devices.spent.clone()),
             results: RefCell::default(),
         }))
@@ -163,8 +167,8 @@ impl Claims {
         self.classes.contains_key(resource)
     }
 
-    /// Returns the node's score, which is higher the earlier the alternatives that it satisfies, or the reason that it
-    /// cannot satisfy the claims.
+    /// Returns the node's score, or the reason that the node cannot satisfy the claims. A node scores higher if it
+    /// satisfies earlier `firstAvailable` alternatives.
     pub fn evaluate(
         &self,
         state: &NodeState<'_>,
@@ -210,7 +214,7 @@ impl Claims {
         }
         let picks = search::find(
             &self.inventory,
-            &self.stock,
+            &self.availability,
             &pod_requests.requests,
             state.node,
             &self.budget,
@@ -258,8 +262,8 @@ impl PodRequests {
             ));
         }
         let mut pod_requests = PodRequests::default();
-        for (pod_claim_name, claim, is_own) in found {
-            if let Some(cause) = unusable_reason(view, &claim, pod, is_own) {
+        for (pod_claim_name, claim, is_generated) in found {
+            if let Some(cause) = unusable_reason(view, &claim, pod, is_generated) {
                 let name = claim.metadata.name.as_deref().unwrap_or_default();
                 return Err(AllocationFailure::general(format!(
                     "resourceclaim {name:?} {cause}"
@@ -291,10 +295,15 @@ impl PodRequests {
 }
 
 /// Returns the reason that the pod cannot use a claim on any node, if there is one.
-fn unusable_reason(view: &View, claim: &ResourceClaim, pod: &Pod, is_own: bool) -> Option<String> {
+fn unusable_reason(
+    view: &View,
+    claim: &ResourceClaim,
+    pod: &Pod,
+    is_generated: bool,
+) -> Option<String> {
     if claim.metadata.deletion_timestamp.is_some() {
         Some("is being deleted".to_owned())
-    } else if is_own && !is_controlled_by(claim, pod) {
+    } else if is_generated && !is_controlled_by(claim, pod) {
         Some("was not created for this pod".to_owned())
     } else if consumers(claim).len() >= MAX_CONSUMERS && !is_reserved_for(claim, pod) {
         Some(format!(
@@ -311,17 +320,18 @@ fn unusable_reason(view: &View, claim: &ResourceClaim, pod: &Pod, is_own: bool) 
 
 /// Returns true if two pods have equivalent device requests and neither has a reservation yet.
 pub(super) fn are_equivalent(view: &View, one: &Pod, other: &Pod) -> bool {
-    let open = |pod: &Pod, name: Option<&str>| {
+    let unallocated_spec = |pod: &Pod, name: Option<&str>| {
         let claim = view.resource_claim(&key_in_pod_namespace(pod, name?))?;
-        let is_open =
+        let is_unallocated =
             allocation_of(claim).is_none() && unusable_reason(view, claim, pod, true).is_none();
-        is_open.then_some(&claim.spec)
+        is_unallocated.then_some(&claim.spec)
     };
     claims_of(one).count() == claims_of(other).count()
-        && claims_of(one).zip(claims_of(other)).all(|(ours, theirs)| {
-            ours == theirs
-                || ours.0 == theirs.0
-                    && open(one, ours.1).is_some_and(|it| Some(it) == open(other, theirs.1))
+        && claims_of(one).zip(claims_of(other)).all(|(left, right)| {
+            left == right
+                || left.0 == right.0
+                    && unallocated_spec(one, left.1)
+                        .is_some_and(|it| Some(it) == unallocated_spec(other, right.1))
         })
         && [one, other]
             .iter()

@@ -13,7 +13,7 @@ use super::filter::{self, Rejection};
 use super::gang::QueueItem;
 use super::round::{Decision, Round};
 use super::score::{self, PLUGINS};
-use super::{GATED_MESSAGE, is_gated, named_scheduler, nodeaffinity, queue, suggestions};
+use super::{GATED_MESSAGE, is_gated, nodeaffinity, queue, scheduler_name_of, suggestions};
 use crate::intent::Plan;
 use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating, node_of};
@@ -99,10 +99,10 @@ pub fn explain(view: &View, key: &ObjectKey) -> Option<Explanation> {
 
 fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
     let mut round = Round::new(view, SEED);
-    let mut own = QueueItem::Single(pod);
+    let mut pod_item = QueueItem::Single(pod);
     for item in queue(view, &mut Plan::default()) {
         if item.includes(pod) {
-            own = item;
+            pod_item = item;
             break;
         }
         round.schedule(&item);
@@ -120,21 +120,21 @@ fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
         explanation.help = help;
         return Some(explanation);
     }
-    let mut decisions = round.schedule(&own).into_iter();
+    let mut decisions = round.schedule(&pod_item).into_iter();
     let decision = decisions.find(|(other, _)| Arc::ptr_eq(other, pod));
     match decision.map(|(_, decision)| decision) {
-        // A pod of its gang is in binding backoff, so the gang is retried shortly.
+        // No decision means that another pod of the gang is in binding backoff. The gang is retried shortly.
         None => {}
         Some(Decision::Scheduled {
             node,
-            pre_bind: wanted,
+            pre_bind: claim_writes,
         }) => {
             explanation.next = Some(node.to_owned());
-            let what = match Claims::of(&mut round.cluster, pod) {
+            let resources = match Claims::of(&mut round.cluster, pod) {
                 Some(_) => "devices",
                 None => "volumes",
             };
-            explanation.message = wanted.map(|_| pre_bind_message(&own, what));
+            explanation.message = claim_writes.map(|_| pre_bind_message(&pod_item, resources));
         }
         Some(Decision::Nominated {
             node,
@@ -147,7 +147,7 @@ fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
         }
         Some(Decision::Unschedulable(message)) => {
             explanation.message = Some(message);
-            explanation.help = match own.help(view) {
+            explanation.help = match pod_item.help(view) {
                 Some(help) => vec![help],
                 None => suggestions::suggest(&mut round.cluster, pod, &round.preempted),
             };
@@ -156,12 +156,12 @@ fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
     Some(explanation)
 }
 
-fn pre_bind_message(item: &QueueItem<'_>, what: &str) -> String {
-    let whose = match item {
+fn pre_bind_message(item: &QueueItem<'_>, resources: &str) -> String {
+    let claims = match item {
         QueueItem::Single(_) => "the pod's claims",
         QueueItem::Group(_) => "the claims of the pod's group",
     };
-    format!("{whose} must be assigned their {what} on that node first")
+    format!("{claims} must be assigned their {resources} on that node first")
 }
 
 /// Returns the reason that the scheduler skips a pod regardless of the nodes, with suggestions.
@@ -172,13 +172,13 @@ fn skip_reason(view: &View, pod: &Pod) -> Option<(String, Vec<String>)> {
     if is_terminating(pod) {
         return Some(("the pod is being deleted".to_owned(), Vec::new()));
     }
-    let name = named_scheduler(pod);
-    if view.schedulers().named(name).is_none() {
-        let known: Vec<&str> = view.schedulers().names().collect();
+    let name = scheduler_name_of(pod);
+    if view.schedulers().get(name).is_none() {
+        let profiles: Vec<&str> = view.schedulers().names().collect();
         let help = format!(
             "run a scheduler named {name}, or add a profile with that name to ConfigMap \
              {CONFIG_NAMESPACE}/{CONFIG_MAP}; known: {}",
-            known.join(", ")
+            profiles.join(", ")
         );
         let message =
             format!("the pod requests scheduler {name}, which is not a built-in scheduler profile");
@@ -274,9 +274,9 @@ fn reasons_of(
         ),
         Rejection::NodeAffinity => nodeaffinity::detail(profile.spec, state.node),
         Rejection::Ports => {
-            let taken = filter::conflicting_ports(profile, state);
-            let taken = taken.map(|(protocol, _, number)| format!("{number}/{protocol}"));
-            format!("in use: {}", taken.collect::<Vec<_>>().join(", "))
+            let in_use = filter::conflicting_ports(profile, state);
+            let in_use = in_use.map(|(protocol, _, number)| format!("{number}/{protocol}"));
+            format!("in use: {}", in_use.collect::<Vec<_>>().join(", "))
         }
         Rejection::Devices(failure) => failure.detail.clone(),
         Rejection::Volumes(_) => profile.volumes.detail(state.node),

@@ -105,7 +105,9 @@ impl Rejection<'_> {
             }
             Rejection::NodeAffinity => one("node(s) didn't match Pod's node affinity/selector"),
             Rejection::Ports => one("node(s) didn't have free ports for the requested pod ports"),
-            Rejection::Resources(lacking) => lacking.iter().map(Shortage::reason).collect(),
+            Rejection::Resources(insufficient) => {
+                insufficient.iter().map(Shortage::reason).collect()
+            }
             Rejection::SpreadLabel(_) => {
                 one("node(s) didn't match pod topology spread constraints (missing required label)")
             }
@@ -121,7 +123,9 @@ impl Rejection<'_> {
     /// Returns true if preempting other pods could resolve the rejection.
     pub fn is_resolvable(&self) -> bool {
         match self {
-            Rejection::Resources(lacking) => !lacking.iter().any(Shortage::exceeds_allocatable),
+            Rejection::Resources(insufficient) => {
+                !insufficient.iter().any(Shortage::exceeds_allocatable)
+            }
             Rejection::Ports
             | Rejection::ClaimInUse
             | Rejection::TooManyVolumes
@@ -141,7 +145,8 @@ impl Rejection<'_> {
     }
 }
 
-/// Runs the filters in kube-scheduler's order and passes each rejection to `on_rejection`, until that breaks.
+/// Runs the filters in kube-scheduler's order and passes each rejection to `on_rejection`. Stops when the callback
+/// returns `ControlFlow::Break`.
 fn run_filters<'a, B>(
     profile: &CycleState<'_>,
     state: &NodeState<'a>,
@@ -153,7 +158,7 @@ fn run_filters<'a, B>(
         true => on_rejection(rejection),
         false => ControlFlow::Continue(()),
     };
-    if let Some(claim_error) = &profile.volumes.find_claim_error {
+    if let Some(claim_error) = &profile.volumes.claim_error {
         reject(Rejection::Claim(claim_error.clone()))?;
     }
     if state.unschedulable && !profile.tolerates_unschedulable {
@@ -174,9 +179,9 @@ fn run_filters<'a, B>(
         reject(Rejection::Ports)?;
     }
     if may_be_short(profile, state) {
-        let lacking = shortages(profile, state);
-        if !lacking.is_empty() {
-            reject(Rejection::Resources(lacking))?;
+        let insufficient = shortages(profile, state);
+        if !insufficient.is_empty() {
+            reject(Rejection::Resources(insufficient))?;
         }
     }
     if let Err(rejection) = profile.volumes.check(state.node) {
@@ -256,20 +261,25 @@ fn standard_resources(
     state: &NodeState<'_>,
 ) -> [(&'static str, i64, i64, i64); 4] {
     let requests = &profile.demand.requests;
-    let (has, used) = (state.allocatable, &state.usage.requested);
+    let (allocatable, used) = (state.allocatable, &state.usage.requested);
     [
-        (shortage::PODS, 1, has.pods, used.pods),
-        ("cpu", requests.cpu_milli, has.cpu_milli, used.cpu_milli),
+        (shortage::PODS, 1, allocatable.pods, used.pods),
+        (
+            "cpu",
+            requests.cpu_milli,
+            allocatable.cpu_milli,
+            used.cpu_milli,
+        ),
         (
             "memory",
             requests.memory_bytes,
-            has.memory_bytes,
+            allocatable.memory_bytes,
             used.memory_bytes,
         ),
         (
             "ephemeral-storage",
             requests.ephemeral_storage_bytes,
-            has.ephemeral_storage_bytes,
+            allocatable.ephemeral_storage_bytes,
             used.ephemeral_storage_bytes,
         ),
     ]
@@ -278,30 +288,35 @@ fn standard_resources(
 /// Cheap pre-check for a resource shortage. It runs on hundreds of nodes per pod, nearly all of which have enough
 /// capacity.
 fn may_be_short(profile: &CycleState<'_>, state: &NodeState<'_>) -> bool {
-    let exceeds =
-        |(_, request, has, used): &(&str, i64, i64, i64)| *request > has.saturating_sub(*used);
+    let exceeds = |(_, request, allocatable, used): &(&str, i64, i64, i64)| {
+        *request > allocatable.saturating_sub(*used)
+    };
     standard_resources(profile, state).iter().any(exceeds)
         || !profile.demand.requests.extended.is_empty()
 }
 
 fn shortages(profile: &CycleState<'_>, state: &NodeState<'_>) -> Vec<Shortage> {
     let requests = &profile.demand.requests;
-    let (has, used) = (state.allocatable, &state.usage.requested);
-    let mut lacking = Vec::new();
-    for (name, request, has, used) in standard_resources(profile, state) {
-        lacking.extend(shortage::of(request, has, used, || Cow::Borrowed(name)));
+    let (allocatable, used) = (state.allocatable, &state.usage.requested);
+    let mut insufficient = Vec::new();
+    for (name, request, allocatable, used) in standard_resources(profile, state) {
+        insufficient.extend(shortage::of(request, allocatable, used, || {
+            Cow::Borrowed(name)
+        }));
     }
     for (name, request) in &requests.extended {
-        let has = has.extended.get(name).copied().unwrap_or(0);
+        let allocatable = allocatable.extended.get(name).copied().unwrap_or(0);
         let used = used.extended.get(name).copied().unwrap_or(0);
-        let is_claimed = has == 0
+        let is_claimed = allocatable == 0
             && profile
                 .claims
                 .as_ref()
                 .is_some_and(|it| it.provides_resource(name));
         if !profile.scheduler.fit.ignores(name) && !is_claimed {
-            lacking.extend(shortage::of(*request, has, used, || name.clone().into()));
+            insufficient.extend(shortage::of(*request, allocatable, used, || {
+                name.clone().into()
+            }));
         }
     }
-    lacking
+    insufficient
 }

@@ -59,7 +59,7 @@ pub(super) struct Gang<'a> {
 /// Groups the queue into items. A gang takes the position of its first pod.
 pub(super) fn queue_items<'a>(view: &'a View, queue: Vec<&'a Arc<Pod>>) -> Vec<QueueItem<'a>> {
     let mut items = Vec::with_capacity(queue.len());
-    let mut known: BTreeMap<(&'static Kind, ObjectKey), usize> = BTreeMap::new();
+    let mut positions: BTreeMap<(&'static Kind, ObjectKey), usize> = BTreeMap::new();
     for pod in queue {
         let Some((kind, key)) = group_of(pod) else {
             items.push(QueueItem::Single(pod));
@@ -70,7 +70,7 @@ pub(super) fn queue_items<'a>(view: &'a View, queue: Vec<&'a Arc<Pod>>) -> Vec<Q
             items.push(QueueItem::Single(pod));
             continue;
         }
-        let position = *known.entry((kind, key.clone())).or_insert(items.len());
+        let position = *positions.entry((kind, key.clone())).or_insert(items.len());
         if let Some(QueueItem::Group(gang)) = items.get_mut(position) {
             gang.waiting.push(pod);
             continue;
@@ -130,12 +130,16 @@ impl<'a> Gang<'a> {
         let own = own.filter(|pod| is_placed(pod));
         let own = own.filter_map(|pod| cluster.demands.get(&ObjectKey::of(&pod.metadata)));
         let own: Vec<&Resources> = own.map(|demand| &demand.requests).collect();
-        let measure = |name: &str, of: &dyn Fn(&Resources) -> i64| {
+        let measure = |name: &str, amount_of: &dyn Fn(&Resources) -> i64| {
             let nodes = || cluster.nodes.iter().filter(|node| !node.unschedulable);
-            let has = nodes().map(|node| of(node.allocatable)).sum();
-            let used = nodes().map(|node| of(&node.usage.requested)).sum::<i64>();
-            let used = used - own.iter().map(|requests| of(requests)).sum::<i64>();
-            shortage::of(of(&group.resources), has, used, || name.to_owned().into())
+            let allocatable = nodes().map(|node| amount_of(node.allocatable)).sum();
+            let used = nodes()
+                .map(|node| amount_of(&node.usage.requested))
+                .sum::<i64>();
+            let used = used - own.iter().map(|requests| amount_of(requests)).sum::<i64>();
+            shortage::of(amount_of(&group.resources), allocatable, used, || {
+                name.to_owned().into()
+            })
         };
         let mut extended =
             group.resources.extended.keys().filter_map(|name| {
@@ -233,7 +237,7 @@ impl<'a> Round<'a> {
         needed: usize,
         message: &str,
     ) -> Option<Vec<(&'a Arc<Pod>, Decision<'a>)>> {
-        let leaving = self.preempted.clone();
+        let preempted_before = self.preempted.clone();
         let checkpoint = self.cluster.checkpoint(uid);
         let trial = self.attempt(gang, true);
         if trial.placed.len() >= needed {
@@ -241,7 +245,7 @@ impl<'a> Round<'a> {
             return Some(self.trial_decisions(trial, message));
         }
         self.cluster.rollback(checkpoint, &trial.placements());
-        self.preempted = leaving;
+        self.preempted = preempted_before;
         None
     }
 
@@ -263,11 +267,11 @@ impl<'a> Round<'a> {
                 }
                 let diagnosis = match select_node(&mut self.cluster, pod) {
                     Ok(node) => {
-                        let wanted = self.reserve_claims(pod, node);
+                        let claim_writes = self.reserve_claims(pod, node);
                         trial.placed.push(Placement {
                             pod,
                             node,
-                            pre_bind: wanted,
+                            pre_bind: claim_writes,
                             victims: None,
                         });
                         self.cluster.commit(pod, node);

@@ -41,8 +41,8 @@ pub(crate) fn normalize_name(image: &str) -> String {
 pub(super) struct ImageNodes {
     /// Whether each node has the image, by node index.
     on_node: Vec<bool>,
-    /// The image's size, scaled by the fraction of nodes that have it, so that those few nodes are not flooded with
-    /// pods.
+    /// The image's size, scaled by the fraction of nodes that have the image. The scaling prevents pods from piling up
+    /// on the few nodes that have a rare image.
     scaled_size: i64,
 }
 
@@ -60,18 +60,22 @@ impl ImageNodes {
             })
             .collect();
         let number = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        let holding = number(on_node.iter().filter(|holds| **holds).count());
-        let worth = share(spread.size_bytes, number(nodes.len()).max(1), holding);
+        let nodes_with_image = number(on_node.iter().filter(|has_image| **has_image).count());
+        let scaled_bytes = share(
+            spread.size_bytes,
+            number(nodes.len()).max(1),
+            nodes_with_image,
+        );
         Some(ImageNodes {
             on_node,
-            scaled_size: worth,
+            scaled_size: scaled_bytes,
         })
     }
 }
 
 /// Those images of a pod that at least one node has.
 pub(super) struct Images {
-    held: Vec<Arc<ImageNodes>>,
+    cached: Vec<Arc<ImageNodes>>,
     containers: i64,
 }
 
@@ -79,27 +83,30 @@ impl Images {
     pub fn of(cluster: &mut Cluster<'_>, spec: &PodSpec) -> Images {
         let init = spec.init_containers.iter().flatten();
         let mut images = Images {
-            held: Vec::new(),
+            cached: Vec::new(),
             containers: 0,
         };
         for container in init.chain(&spec.containers) {
             images.containers += 1;
             let image = container.image.as_deref();
-            images.held.extend(image.and_then(|it| cluster.holders(it)));
+            images
+                .cached
+                .extend(image.and_then(|it| cluster.image_nodes(it)));
         }
         images
     }
 
     /// Returns the score of each node, from 0 to 100.
     pub fn score(&self, nodes: &[usize]) -> Vec<i64> {
-        if self.held.is_empty() {
+        if self.cached.is_empty() {
             return vec![0; nodes.len()];
         }
-        let most = MAX_BYTES * self.containers;
+        let max_bytes = MAX_BYTES * self.containers;
         let score = |node: &usize| {
-            let here = self.held.iter().filter(|image| image.on_node[*node]);
-            let worth = here.fold(0i64, |sum, image| sum.saturating_add(image.scaled_size));
-            MAX_SCORE * (worth.clamp(MIN_BYTES, most) - MIN_BYTES) / (most - MIN_BYTES)
+            let here = self.cached.iter().filter(|image| image.on_node[*node]);
+            let scaled_bytes = here.fold(0i64, |sum, image| sum.saturating_add(image.scaled_size));
+            MAX_SCORE * (scaled_bytes.clamp(MIN_BYTES, max_bytes) - MIN_BYTES)
+                / (max_bytes - MIN_BYTES)
         };
         nodes.iter().map(score).collect()
     }

@@ -45,8 +45,8 @@ impl Term {
 #[derive(Default)]
 pub(super) struct PodAffinityState {
     pub affinity: Vec<Term>,
-    /// True if no pod matches the affinity terms but the pod matches them itself. As the first of its kind, it may go
-    /// anywhere.
+    /// True if no existing pod matches the affinity terms but the incoming pod matches them itself. The first pod of
+    /// such a group may be scheduled on any node.
     is_first: bool,
     pub anti_affinity: Vec<Term>,
     pub existing_anti_affinity: Vec<Term>,
@@ -67,7 +67,7 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
         namespaces.extend(pod.metadata.namespace.clone());
     }
     let mut selector = term.label_selector.clone().unwrap_or_else(match_nothing);
-    let own = |key: &str| {
+    let label_value = |key: &str| {
         pod.metadata
             .labels
             .as_ref()
@@ -81,7 +81,7 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
     ];
     for (keys, operator) in keys {
         for key in keys.iter().flatten() {
-            if let Some(value) = own(key) {
+            if let Some(value) = label_value(key) {
                 expressions.push(LabelSelectorRequirement {
                     key: key.clone(),
                     operator: operator.to_owned(),
@@ -171,14 +171,14 @@ impl PodAffinityState {
         }
         if !scheduler.ignore_existing_preferred_terms || !preferred_terms(pod).is_empty() {
             let weights = [scheduler.hard_pod_affinity_weight, 1];
-            for (worth, by_key) in weights
+            for (term_weight, by_key) in weights
                 .into_iter()
                 .zip([&existing.affinity, &existing.preferred])
             {
                 for (key, nodes) in by_key {
                     state
                         .preferred
-                        .push((worth, sum_by_domain(cluster, key, nodes)));
+                        .push((term_weight, sum_by_domain(cluster, key, nodes)));
                 }
             }
         }
@@ -186,8 +186,8 @@ impl PodAffinityState {
             return state;
         };
         let view = cluster.view;
-        if let Some(wanted) = affinity.pod_affinity.as_ref() {
-            let required = wanted
+        if let Some(pod_affinity) = affinity.pod_affinity.as_ref() {
+            let required = pod_affinity
                 .required_during_scheduling_ignored_during_execution
                 .as_deref();
             let required = required.unwrap_or_default();
@@ -201,7 +201,7 @@ impl PodAffinityState {
                 }
                 state.is_first = total == 0 && scopes.iter().all(|scope| scope.matches(pod));
             }
-            let preferred = wanted
+            let preferred = pod_affinity
                 .preferred_during_scheduling_ignored_during_execution
                 .iter();
             for weighted in preferred.flatten() {
@@ -210,15 +210,15 @@ impl PodAffinityState {
                 state.preferred.push((i64::from(weighted.weight), term));
             }
         }
-        if let Some(unwanted) = affinity.pod_anti_affinity.as_ref() {
-            let required = unwanted
+        if let Some(pod_anti_affinity) = affinity.pod_anti_affinity.as_ref() {
+            let required = pod_anti_affinity
                 .required_during_scheduling_ignored_during_execution
                 .iter();
             for term in required.flatten() {
                 let (term, _) = count(cluster, &term.topology_key, scope(view, pod, term));
                 state.anti_affinity.push(term);
             }
-            let preferred = unwanted
+            let preferred = pod_anti_affinity
                 .preferred_during_scheduling_ignored_during_execution
                 .iter();
             for weighted in preferred.flatten() {
@@ -230,8 +230,15 @@ impl PodAffinityState {
         state
     }
 
-    /// Removes a pod from its node's counts (`by` = -1) or adds it back (1).
-    pub fn adjust(&mut self, cluster: &Cluster<'_>, own: &Pod, pod: &Pod, node: usize, by: i64) {
+    /// Removes a pod from its node's counts (`by` = -1) or adds it back (`by` = 1).
+    pub fn adjust(
+        &mut self,
+        cluster: &Cluster<'_>,
+        incoming: &Pod,
+        pod: &Pod,
+        node: usize,
+        by: i64,
+    ) {
         for term in self.affinity.iter_mut().chain(&mut self.anti_affinity) {
             if term.tally.is_some_and(|it| cluster.tallies.counts(it, pod)) {
                 term.adjust(node, by);
@@ -247,7 +254,7 @@ impl PodAffinityState {
                 .iter_mut()
                 .find(|it| it.domains.key == *key);
             if let Some(term) = term
-                && scope(cluster.view, pod, anti_term).matches(own)
+                && scope(cluster.view, pod, anti_term).matches(incoming)
             {
                 term.adjust(node, by);
             }
@@ -279,18 +286,18 @@ impl PodAffinityState {
         let seeks = self.affinity.iter().enumerate();
         let avoids = self.anti_affinity.iter().enumerate();
         let avoided_by = self.existing_anti_affinity.iter().enumerate();
-        let there = move |(_, term): &(usize, &Term)| term.has_some(node);
+        let has_match = move |(_, term): &(usize, &Term)| term.has_some(node);
         seeks
             .filter(move |(_, term)| lacks(term))
             .map(|(number, _)| Rejection::PodAffinity(number))
             .chain(
                 avoids
-                    .filter(there)
+                    .filter(has_match)
                     .map(|(number, _)| Rejection::PodAntiAffinity(number)),
             )
             .chain(
                 avoided_by
-                    .filter(there)
+                    .filter(has_match)
                     .map(|(number, _)| Rejection::ExistingAntiAffinity(number)),
             )
     }
@@ -307,13 +314,13 @@ impl PodAffinityState {
                 .sum()
         };
         let sums: Vec<i64> = nodes.iter().map(sum).collect();
-        let most = sums.iter().copied().max().unwrap_or(0);
-        let least = sums.iter().copied().min().unwrap_or(0);
+        let max = sums.iter().copied().max().unwrap_or(0);
+        let min = sums.iter().copied().min().unwrap_or(0);
         let scaled = |sum: &i64| {
-            if most == least {
+            if max == min {
                 0
             } else {
-                100 * (sum - least) / (most - least)
+                100 * (sum - min) / (max - min)
             }
         };
         sums.iter().map(scaled).collect()
@@ -338,8 +345,8 @@ fn required_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
         .as_ref()
         .and_then(|spec| spec.affinity.as_ref())
         .and_then(|affinity| affinity.pod_affinity.as_ref())
-        .and_then(|wanted| {
-            wanted
+        .and_then(|pod_affinity| {
+            pod_affinity
                 .required_during_scheduling_ignored_during_execution
                 .as_deref()
         })
@@ -352,15 +359,15 @@ fn preferred_terms(pod: &Pod) -> Vec<(i64, &PodAffinityTerm)> {
     let Some(affinity) = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()) else {
         return terms;
     };
-    if let Some(wanted) = affinity.pod_affinity.as_ref() {
-        let preferred = wanted
+    if let Some(pod_affinity) = affinity.pod_affinity.as_ref() {
+        let preferred = pod_affinity
             .preferred_during_scheduling_ignored_during_execution
             .iter()
             .flatten();
         terms.extend(preferred.map(|it| (i64::from(it.weight), &it.pod_affinity_term)));
     }
-    if let Some(unwanted) = affinity.pod_anti_affinity.as_ref() {
-        let preferred = unwanted
+    if let Some(pod_anti_affinity) = affinity.pod_anti_affinity.as_ref() {
+        let preferred = pod_anti_affinity
             .preferred_during_scheduling_ignored_during_execution
             .iter()
             .flatten();

@@ -5,20 +5,21 @@ use k8s_openapi::api::core::v1::{
 };
 use trireme_model::scheduler::Scheduler;
 
-fn requirement_matches(requirement: &NodeSelectorRequirement, own: Option<&str>) -> bool {
+fn requirement_matches(requirement: &NodeSelectorRequirement, actual: Option<&str>) -> bool {
     let values = || requirement.values.iter().flatten();
-    let listed = |own: &str| values().any(|value| value == own);
-    let compare = |wanted: std::cmp::Ordering| {
-        let own = own.and_then(|own| own.parse::<i64>().ok());
+    let listed = |actual: &str| values().any(|value| value == actual);
+    let compare = |expected: std::cmp::Ordering| {
+        let actual = actual.and_then(|actual| actual.parse::<i64>().ok());
         let bound = values().next().and_then(|value| value.parse::<i64>().ok());
-        own.zip(bound)
-            .is_some_and(|(own, bound)| own.cmp(&bound) == wanted)
+        actual
+            .zip(bound)
+            .is_some_and(|(actual, bound)| actual.cmp(&bound) == expected)
     };
     match requirement.operator.as_str() {
-        "In" => own.is_some_and(listed),
-        "NotIn" => !own.is_some_and(listed),
-        "Exists" => own.is_some(),
-        "DoesNotExist" => own.is_none(),
+        "In" => actual.is_some_and(listed),
+        "NotIn" => !actual.is_some_and(listed),
+        "Exists" => actual.is_some(),
+        "DoesNotExist" => actual.is_none(),
         "Gt" => compare(std::cmp::Ordering::Greater),
         "Lt" => compare(std::cmp::Ordering::Less),
         _ => false,
@@ -36,8 +37,8 @@ fn unmet<'a>(
     let fields = term.match_fields.iter().flatten();
     expressions
         .map(move |it| (it, labels.and_then(|labels| labels.get(&it.key))))
-        .map(|(it, own)| (it, own.map(String::as_str)))
-        .filter(|(it, own)| !requirement_matches(it, *own))
+        .map(|(it, actual)| (it, actual.map(String::as_str)))
+        .filter(|(it, actual)| !requirement_matches(it, *actual))
         .chain(
             fields
                 .filter(move |it| it.key != "metadata.name" || !requirement_matches(it, name))
@@ -97,35 +98,38 @@ fn unmet_labels<'a>(
     node: &'a Node,
 ) -> impl Iterator<Item = (&'a String, &'a String)> {
     let labels = node.metadata.labels.as_ref();
-    let wanted = spec.node_selector.iter().flatten();
-    wanted.filter(move |(name, value)| labels.and_then(|labels| labels.get(*name)) != Some(*value))
+    let expected = spec.node_selector.iter().flatten();
+    expected
+        .filter(move |(name, value)| labels.and_then(|labels| labels.get(*name)) != Some(*value))
 }
 
 /// Describes the label requirements that the node fails. If there are several terms, meeting any one of them would be
 /// enough.
 pub(super) fn detail(spec: &PodSpec, node: &Node) -> String {
     let labels = node.metadata.labels.as_ref();
-    let has = |own: Option<&str>| own.map_or(String::new(), |own| format!(", has {own}"));
-    let mut wants: Vec<String> = unmet_labels(spec, node)
+    let has = |actual: Option<&str>| {
+        actual.map_or(String::new(), |actual| format!(", node has {actual}"))
+    };
+    let mut mismatches: Vec<String> = unmet_labels(spec, node)
         .map(|(name, value)| {
-            let own = labels.and_then(|labels| labels.get(name));
-            format!("wants {name}={value}{}", has(own.map(String::as_str)))
+            let actual = labels.and_then(|labels| labels.get(name));
+            format!("requires {name}={value}{}", has(actual.map(String::as_str)))
         })
         .collect();
     let terms = required(affinity(spec)).map_or(&[][..], |it| &it.node_selector_terms);
     if !terms.iter().any(|term| term_matches(term, node)) {
         let term = |term: &NodeSelectorTerm| {
-            let unmet = unmet(term, node).map(|(it, own)| {
+            let unmet = unmet(term, node).map(|(it, actual)| {
                 let values = it.values.as_deref().unwrap_or_default().join(", ");
-                let wanted = format!("{} {} {values}", it.key, it.operator);
-                format!("wants {}{}", wanted.trim_end(), has(own))
+                let expected = format!("{} {} {values}", it.key, it.operator);
+                format!("requires {}{}", expected.trim_end(), has(actual))
             });
             unmet.collect::<Vec<_>>().join(" and ")
         };
         let terms: Vec<String> = terms.iter().map(term).filter(|it| !it.is_empty()).collect();
-        wants.extend((!terms.is_empty()).then(|| terms.join(", or ")));
+        mismatches.extend((!terms.is_empty()).then(|| terms.join(", or ")));
     }
-    wants.join("; ")
+    mismatches.join("; ")
 }
 
 /// Returns the total weight of the preferred terms that match the node, from both the pod and the scheduler profile.

@@ -14,7 +14,7 @@ use trireme_model::kinds;
 use super::cluster::{Cluster, NodeState};
 use super::cycle_state::CycleState;
 use super::diagnosis::Preemption;
-use super::{SCHEDULER_NAME, filter, named_scheduler, priority};
+use super::{SCHEDULER_NAME, filter, priority, scheduler_name_of};
 use crate::control::{budget_covers, disruption_condition};
 use crate::intent::{Action, EventRecord, Intent, Propagation, Subresource};
 use crate::key::ObjectKey;
@@ -30,7 +30,7 @@ pub(super) type PreemptedPods<'a> = BTreeSet<&'a str>;
 /// A node on which preemption makes the pod fit.
 pub(super) struct Candidate<'a> {
     pub node: usize,
-    /// The pods to evict. Empty if pods that are already terminating will free enough.
+    /// The pods to evict. Empty if the pods that are already terminating will free enough resources.
     pub victims: Vec<&'a Arc<Pod>>,
 }
 
@@ -58,7 +58,7 @@ fn started(pod: &Pod) -> Option<Timestamp> {
 pub(super) fn policy(cluster: &Cluster<'_>, pod: &Pod) -> Preemption {
     let spec = pod.spec.as_ref();
     let declined = spec.and_then(|it| it.preemption_policy.as_deref()) == Some("Never");
-    match cluster.schedulers.named(named_scheduler(pod)) {
+    match cluster.schedulers.get(scheduler_name_of(pod)) {
         Some(scheduler) if !scheduler.preempts() => Preemption::Disabled,
         _ if declined => Preemption::Never,
         _ => Preemption::Possible,
@@ -89,7 +89,7 @@ pub(super) fn find<'a>(
         };
         // On a tie, prefer the node that is already nominated.
         cost.5 = nominated != Some(cluster.nodes[node].name);
-        if best.as_ref().is_none_or(|(least, _)| cost < *least) {
+        if best.as_ref().is_none_or(|(best_cost, _)| cost < *best_cost) {
             best = Some((cost, Candidate { node, victims }));
         }
         candidates += 1;
@@ -109,11 +109,11 @@ fn select_victims<'a>(
     preempted: &PreemptedPods<'a>,
 ) -> Option<(PreemptionCost, Vec<&'a Arc<Pod>>)> {
     let state = &cluster.nodes[node];
-    let own = priority(profile.pod);
+    let incoming_priority = priority(profile.pod);
     let lower = cluster.view.pods_on(state.name);
     let mut lower: Vec<&'a Arc<Pod>> = lower
         .filter(|pod| !is_finished(pod))
-        .filter(|pod| priority(pod) < own || cluster.yielding_pods.contains(uid(pod)))
+        .filter(|pod| priority(pod) < incoming_priority || cluster.yielding_pods.contains(uid(pod)))
         .collect();
     if lower.is_empty() {
         return None;
@@ -175,22 +175,22 @@ fn select_victims<'a>(
 
 /// Returns the UIDs of the pods whose eviction would violate a PDB if all were evicted in this order.
 fn pdb_violations<'a>(cluster: &Cluster<'a>, pods: &[&'a Arc<Pod>]) -> BTreeSet<&'a str> {
-    let mut left: BTreeMap<&ObjectKey, i32> = BTreeMap::new();
-    let mut broken = BTreeSet::new();
+    let mut remaining: BTreeMap<&ObjectKey, i32> = BTreeMap::new();
+    let mut violating = BTreeSet::new();
     for pod in pods {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let budgets = in_namespace(&cluster.view.objects.pod_disruption_budgets, namespace);
         for (key, budget) in budgets.filter(|(_, budget)| budget_covers(budget, &pod.metadata)) {
             let status = budget.status.as_ref();
             let allowed = status.and_then(|status| status.disruptions_allowed);
-            let left = left.entry(key).or_insert(allowed.unwrap_or(0));
-            *left -= 1;
-            if *left < 0 {
-                broken.insert(uid(pod));
+            let remaining = remaining.entry(key).or_insert(allowed.unwrap_or(0));
+            *remaining -= 1;
+            if *remaining < 0 {
+                violating.insert(uid(pod));
             }
         }
     }
-    broken
+    violating
 }
 
 /// Returns the intents that set a victim's `DisruptionTarget` condition and then delete it.

@@ -54,11 +54,11 @@ impl<'a> Round<'a> {
 
     /// Reserves volumes and devices on a node for a pod. Returns the `pre_bind` writes for [`Decision::Scheduled`].
     pub fn reserve_claims(&mut self, pod: &Pod, node: usize) -> Option<Vec<Intent>> {
-        let mut wanted = volume_binding::pre_bind(&mut self.cluster, pod, node);
+        let mut claim_writes = volume_binding::pre_bind(&mut self.cluster, pod, node);
         if let Some(more) = dra::allocate(&mut self.cluster, pod, node) {
-            wanted.get_or_insert_default().extend(more);
+            claim_writes.get_or_insert_default().extend(more);
         }
-        wanted
+        claim_writes
     }
 
     /// Reserves devices for a nominated pod within this plan. Nothing is written until its victims have terminated.
@@ -76,12 +76,12 @@ impl<'a> Round<'a> {
         };
         let diagnosis = match placed {
             Ok(node) => {
-                let wanted = self.reserve_claims(pod, node);
+                let claim_writes = self.reserve_claims(pod, node);
                 self.cluster.commit(pod, node);
                 let node = self.cluster.nodes[node].name;
                 return Decision::Scheduled {
                     node,
-                    pre_bind: wanted,
+                    pre_bind: claim_writes,
                 };
             }
             Err(diagnosis) => diagnosis,

@@ -138,24 +138,24 @@ pub(super) fn totals(
 
 /// Normalizes counts so that the highest scores 100.
 fn normalize(counts: Vec<i64>) -> Vec<i64> {
-    let most = counts.iter().copied().max().unwrap_or(0);
-    if most == 0 {
+    let max = counts.iter().copied().max().unwrap_or(0);
+    if max == 0 {
         return counts;
     }
     counts
         .into_iter()
-        .map(|count| MAX_SCORE * count / most)
+        .map(|count| MAX_SCORE * count / max)
         .collect()
 }
 
 /// Normalizes counts in reverse, so that a count of zero scores 100.
 fn normalize_reverse(counts: Vec<i64>) -> Vec<i64> {
-    let most = counts.iter().copied().max().unwrap_or(0);
+    let max = counts.iter().copied().max().unwrap_or(0);
     let scaled = |count: i64| {
-        if most == 0 {
+        if max == 0 {
             MAX_SCORE
         } else {
-            MAX_SCORE - MAX_SCORE * count / most
+            MAX_SCORE - MAX_SCORE * count / max
         }
     };
     counts.into_iter().map(scaled).collect()
@@ -180,17 +180,17 @@ fn amounts(
         &profile.demand.requests,
         state.allocatable,
     ];
-    let [used, request, has] = match resource {
+    let [used, request, allocatable] = match resource {
         Resource::Cpu => all.map(|it| it.cpu_milli),
         Resource::Memory => all.map(|it| it.memory_bytes),
         Resource::EphemeralStorage => all.map(|it| it.ephemeral_storage_bytes),
         Resource::Extended(name) => {
             let of = |it: &Resources| it.extended.get(name).copied().unwrap_or(0);
-            let [used, request, has] = all.map(of);
-            [used, request, if request == 0 { 0 } else { has }]
+            let [used, request, allocatable] = all.map(of);
+            [used, request, if request == 0 { 0 } else { allocatable }]
         }
     };
-    (has > 0).then(|| (used.saturating_add(request), has))
+    (allocatable > 0).then(|| (used.saturating_add(request), allocatable))
 }
 
 /// Like [`amounts`], but uses default requests for containers that request no CPU or memory.
@@ -200,7 +200,7 @@ fn scored_amounts(
     resource: &Resource,
 ) -> Option<(i64, i64)> {
     let (usage, demand) = (&state.usage, &profile.demand);
-    let (used, request, has) = match resource {
+    let (used, request, allocatable) = match resource {
         Resource::Cpu => (
             usage.scored_cpu_milli,
             demand.scored_cpu_milli,
@@ -213,7 +213,7 @@ fn scored_amounts(
         ),
         other => return amounts(profile, state, other),
     };
-    (has > 0).then(|| (used.saturating_add(request), has))
+    (allocatable > 0).then(|| (used.saturating_add(request), allocatable))
 }
 
 /// Returns the `NodeResourcesFit` score: the weighted average over the resources, by the profile's scoring strategy.
@@ -221,15 +221,15 @@ fn resources_fit(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     let fit = &profile.scheduler.fit;
     let (mut sum, mut weights) = (0, 0);
     for (resource, weight) in &fit.resources {
-        let Some((used, has)) = scored_amounts(profile, state, resource) else {
+        let Some((used, allocatable)) = scored_amounts(profile, state, resource) else {
             continue;
         };
         let score = match &fit.strategy {
-            Strategy::LeastAllocated if used > has => 0,
-            Strategy::LeastAllocated => share(has - used, has, MAX_SCORE),
-            Strategy::MostAllocated => share(used.min(has), has, MAX_SCORE),
+            Strategy::LeastAllocated if used > allocatable => 0,
+            Strategy::LeastAllocated => share(allocatable - used, allocatable, MAX_SCORE),
+            Strategy::MostAllocated => share(used.min(allocatable), allocatable, MAX_SCORE),
             Strategy::RequestedToCapacityRatio(shape) => {
-                match interpolate(shape, share(used.min(has), has, 100)) {
+                match interpolate(shape, share(used.min(allocatable), allocatable, 100)) {
                     // A resource that scores 0 is left out of the average.
                     0 => continue,
                     score => score,
@@ -277,18 +277,18 @@ fn balanced_allocation(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     let resources = profile.scheduler.balanced.iter();
     let amounts = resources.filter_map(|resource| amounts(profile, state, resource));
     let (mut count, mut sum, mut squares) = (0i32, 0i64, 0i64);
-    let (mut least, mut most) = (UNIT, 0);
-    for (used, has) in amounts {
-        let share = share(used, has, UNIT).min(UNIT);
+    let (mut min, mut max) = (UNIT, 0);
+    for (used, allocatable) in amounts {
+        let share = share(used, allocatable, UNIT).min(UNIT);
         count += 1;
         sum += share;
         squares += share * share;
-        least = least.min(share);
-        most = most.max(share);
+        min = min.min(share);
+        max = max.max(share);
     }
     let deviation = match count {
         0 | 1 => 0,
-        2 => (most - least) / 2,
+        2 => (max - min) / 2,
         _ => {
             let mean = sum as f64 / f64::from(count);
             let variance = squares as f64 / f64::from(count) - mean * mean;

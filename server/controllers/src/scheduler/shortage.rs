@@ -15,17 +15,17 @@ pub(super) struct Shortage {
 
 /// Returns the shortage if the request exceeds the free amount. A request of zero always fits.
 pub(super) fn of(
-    wants: i64,
-    has: i64,
+    request: i64,
+    capacity: i64,
     used: i64,
     resource: impl FnOnce() -> Cow<'static, str>,
 ) -> Option<Shortage> {
-    let free = has.saturating_sub(used);
-    (wants > 0 && wants > free).then(|| Shortage {
+    let free = capacity.saturating_sub(used);
+    (request > 0 && request > free).then(|| Shortage {
         resource: resource(),
-        requested: wants,
+        requested: request,
         free,
-        allocatable: has,
+        allocatable: capacity,
     })
 }
 
@@ -43,13 +43,13 @@ impl Shortage {
         self.resource != PODS && self.requested > self.allocatable
     }
 
-    /// Formats the amounts, as in `wants 3, free 1.2 of 4`. The request is rounded up and the others down, so that it
-    /// always appears larger.
+    /// Formats the amounts, as in `requested 3, free 1.2 of 4`. The request is rounded up and the other amounts down,
+    /// so that the request always appears larger than the free amount.
     pub fn amounts(&self) -> String {
-        let wants = self.format_amount(self.requested, true);
+        let request = self.format_amount(self.requested, true);
         let free = self.format_amount(self.free.max(0), false);
-        let has = self.format_amount(self.allocatable, false);
-        format!("wants {wants}, free {free} of {has}")
+        let capacity = self.format_amount(self.allocatable, false);
+        format!("requested {request}, free {free} of {capacity}")
     }
 
     fn format_amount(&self, amount: i64, up: bool) -> String {
@@ -92,25 +92,31 @@ mod tests {
 
     #[test]
     fn formats_amounts_in_readable_units() {
-        let amounts = |resource: &str, wants, free, has| {
+        let amounts = |resource: &str, request, free, capacity| {
             let resource = resource.to_owned().into();
             let shortage = Shortage {
                 resource,
-                requested: wants,
+                requested: request,
                 free,
-                allocatable: has,
+                allocatable: capacity,
             };
             shortage.amounts()
         };
-        assert_eq!(amounts("cpu", 3000, 1200, 4000), "wants 3, free 1.2 of 4");
+        assert_eq!(
+            amounts("cpu", 3000, 1200, 4000),
+            "requested 3, free 1.2 of 4"
+        );
         assert_eq!(
             amounts("memory", 5 << 30, 1536 << 20, 8 << 30),
-            "wants 5Gi, free 1.5Gi of 8Gi"
+            "requested 5Gi, free 1.5Gi of 8Gi"
         );
         assert_eq!(
             amounts("memory", (1 << 30) + 1, 1 << 30, 1 << 30),
-            "wants 1.001Gi, free 1Gi of 1Gi"
+            "requested 1.001Gi, free 1Gi of 1Gi"
         );
-        assert_eq!(amounts("example.com/gpu", 2, -1, 1), "wants 2, free 0 of 1");
+        assert_eq!(
+            amounts("example.com/gpu", 2, -1, 1),
+            "requested 2, free 0 of 1"
+        );
     }
 }

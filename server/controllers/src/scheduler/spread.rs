@@ -31,13 +31,13 @@ pub(super) struct HardSpread {
     /// Whether each domain has an eligible node.
     counted: Vec<bool>,
     /// True if there are at least `minDomains` eligible domains. Otherwise the global minimum is 0.
-    has_enough: bool,
-    fewest: u32,
+    has_min_domains: bool,
+    min_domain_count: u32,
     max_skew: u32,
     tally: TallyId,
     constraint: TopologySpreadConstraint,
     /// 1 if the incoming pod matches the constraint's selector, otherwise 0.
-    own: u32,
+    self_match: u32,
 }
 
 /// The way in which a node violates a constraint.
@@ -52,11 +52,11 @@ impl HardSpread {
         let Some(domain) = self.domains.of_node[node] else {
             return Some(Violation::Label);
         };
-        let there = self.counts[domain as usize] + self.own;
-        (there.saturating_sub(self.fewest) > self.max_skew).then_some(Violation::Skew)
+        let in_domain = self.counts[domain as usize] + self.self_match;
+        (in_domain.saturating_sub(self.min_domain_count) > self.max_skew).then_some(Violation::Skew)
     }
 
-    /// Removes a pod from its node's count (`by` = -1) or adds it back (1).
+    /// Removes a pod from its node's count (`by` = -1) or adds it back (`by` = 1).
     pub fn adjust(
         &mut self,
         cluster: &Cluster<'_>,
@@ -71,9 +71,10 @@ impl HardSpread {
         if cluster.tallies.counts(self.tally, pod)
             && is_counted(cluster, node, spec, &self.constraint)
         {
-            let there = &mut self.counts[domain as usize];
-            *there = there.saturating_add_signed(by);
-            self.fewest = fewest(&self.counts, &self.counted, self.has_enough);
+            let in_domain = &mut self.counts[domain as usize];
+            *in_domain = in_domain.saturating_add_signed(by);
+            self.min_domain_count =
+                min_domain_count(&self.counts, &self.counted, self.has_min_domains);
         }
     }
 
@@ -87,20 +88,20 @@ impl HardSpread {
         let Some(domain) = self.domains.of_node[node] else {
             return format!("the node has no label {key}");
         };
-        let (there, fewest) = (self.counts[domain as usize], self.fewest);
+        let (in_domain, global_min) = (self.counts[domain as usize], self.min_domain_count);
         let max = self.max_skew;
         format!(
-            "this {key} has {there} matching pods and the minimum is {fewest}, with maxSkew {max}"
+            "this {key} has {in_domain} matching pods and the minimum is {global_min}, with maxSkew {max}"
         )
     }
 }
 
 /// Returns the global minimum: the lowest pod count of any eligible domain.
-fn fewest(counts: &[u32], counted: &[bool], has_enough: bool) -> u32 {
+fn min_domain_count(counts: &[u32], counted: &[bool], has_min_domains: bool) -> u32 {
     let counts = counts.iter().zip(counted);
     let counts = counts.filter(|(_, counted)| **counted);
-    let fewest = counts.map(|(count, _)| *count).min();
-    fewest.filter(|_| has_enough).unwrap_or(0)
+    let global_min = counts.map(|(count, _)| *count).min();
+    global_min.filter(|_| has_min_domains).unwrap_or(0)
 }
 
 fn scope(pod: &Pod, constraint: &TopologySpreadConstraint) -> Scope {
@@ -178,21 +179,21 @@ pub(super) fn constraints<'p>(
 ) -> Cow<'p, [TopologySpreadConstraint]> {
     let own = spec.topology_spread_constraints.as_deref();
     let own = own.unwrap_or_default();
-    let given = scheduler.spread.as_deref().unwrap_or_default();
-    if !own.is_empty() || given.is_empty() {
+    let defaults = scheduler.spread.as_deref().unwrap_or_default();
+    if !own.is_empty() || defaults.is_empty() {
         return Cow::Borrowed(own);
     }
     let Some(selector) = default_selector(cluster, pod) else {
         return Cow::Borrowed(own);
     };
-    let given = given.iter().cloned().map(|constraint| {
+    let defaults = defaults.iter().cloned().map(|constraint| {
         let label_selector = Some(selector.clone());
         TopologySpreadConstraint {
             label_selector,
             ..constraint
         }
     });
-    Cow::Owned(given.collect())
+    Cow::Owned(defaults.collect())
 }
 
 fn with_policy<'a>(
@@ -246,20 +247,20 @@ pub(super) fn hard(
                 counts[domain as usize] += tally.at(node);
             }
         }
-        let known = counted.iter().filter(|counted| **counted).count();
-        let has_enough = constraint
+        let eligible_domains = counted.iter().filter(|counted| **counted).count();
+        let has_min_domains = constraint
             .min_domains
-            .is_none_or(|least| known >= usize::try_from(least).unwrap_or(0));
+            .is_none_or(|min| eligible_domains >= usize::try_from(min).unwrap_or(0));
         result.push(HardSpread {
             domains: domains.clone(),
-            fewest: fewest(&counts, &counted, has_enough),
+            min_domain_count: min_domain_count(&counts, &counted, has_min_domains),
             counts,
             counted,
-            has_enough,
+            has_min_domains,
             max_skew: u32::try_from(constraint.max_skew).unwrap_or(1),
             tally: id,
             constraint: TopologySpreadConstraint::clone(constraint),
-            own,
+            self_match: own,
         });
     }
     result
@@ -432,18 +433,18 @@ pub(super) fn score(
             .zip(&rounded)
             .filter(|(node, _)| !ignored(**node))
     };
-    let most = counted().map(|(_, sum)| *sum).max().unwrap_or(0);
-    let least = counted().map(|(_, sum)| *sum).min().unwrap_or(0);
+    let max = counted().map(|(_, sum)| *sum).max().unwrap_or(0);
+    let min = counted().map(|(_, sum)| *sum).min().unwrap_or(0);
     nodes
         .iter()
         .zip(&rounded)
         .map(|(node, sum)| {
             if ignored(*node) {
                 0
-            } else if most == 0 {
+            } else if max == 0 {
                 100
             } else {
-                100 * (most + least - sum) / most
+                100 * (max + min - sum) / max
             }
         })
         .collect()

@@ -69,7 +69,8 @@ fn volume_suggestion(
     }
 }
 
-/// Returns a suggestion that names the cheapest preemption if the pod had the highest priority.
+/// Returns a suggestion that lists the pods that the cheapest preemption would evict, if the pod had the highest
+/// possible priority.
 fn preemption_suggestion<'a>(
     cluster: &mut Cluster<'a>,
     pod: &Arc<Pod>,

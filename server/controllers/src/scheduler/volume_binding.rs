@@ -1,5 +1,5 @@
-//! The `PersistentVolumeController` plugin: finds the nodes that can access a pod's volumes, and the writes that bind
-//! its PVCs before the pod is bound.
+//! The `VolumeBinding` plugin: finds the nodes that can access a pod's volumes, and the writes that bind its PVCs
+//! before the pod is bound.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,10 +38,12 @@ struct UnboundClaim {
 
 impl UnboundClaim {
     fn has_capacity(&self, node: &Node) -> bool {
-        let Some(room) = &self.capacities else {
+        let Some(capacity) = &self.capacities else {
             return true;
         };
-        let mut topologies = room.iter().filter_map(|room| room.node_topology.as_ref());
+        let mut topologies = capacity
+            .iter()
+            .filter_map(|capacity| capacity.node_topology.as_ref());
         topologies.any(|topology| selects(topology, &node.metadata))
     }
 }
@@ -53,7 +55,7 @@ type Assignment<'a> = (&'a UnboundClaim, Option<&'a Arc<PersistentVolume>>);
 #[derive(Default)]
 pub(super) struct PodVolumes {
     /// A PVC error that rules out every node.
-    pub find_claim_error: Option<Arc<str>>,
+    pub claim_error: Option<Arc<str>>,
     bound: Vec<Arc<PersistentVolume>>,
     /// Unbound PVCs, smallest first so that larger PVs remain for larger PVCs, and then by name. See [`pre_bind`].
     unbound: Vec<UnboundClaim>,
@@ -63,7 +65,7 @@ pub(super) struct PodVolumes {
     lost: bool,
     in_use: bool,
     /// Nodes on which the pod would exceed a volume limit.
-    full: BTreeSet<String>,
+    nodes_over_limit: BTreeSet<String>,
     /// PVs that this plan has assigned to the PVCs of other pods.
     assigned: BTreeSet<String>,
 }
@@ -95,7 +97,7 @@ impl Conflicts {
                 "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)",
             ),
         ];
-        let active = all.iter().filter(|(holds, _)| *holds);
+        let active = all.iter().filter(|(applies, _)| *applies);
         active.map(|(_, reason)| (*reason).to_owned()).collect()
     }
 }
@@ -147,18 +149,18 @@ fn find_claim_error(view: &View, pod: &Pod) -> Option<String> {
 impl PodVolumes {
     pub fn of(cluster: &Cluster<'_>, pod: &Pod) -> PodVolumes {
         let view = cluster.view;
-        let mut mounts = PodVolumes {
-            full: cluster.volume_limits.nodes_over_limit(view, pod),
+        let mut pod_volumes = PodVolumes {
+            nodes_over_limit: cluster.volume_limits.nodes_over_limit(view, pod),
             ..PodVolumes::default()
         };
         if claims_of(pod).next().is_none() {
-            return mounts;
+            return pod_volumes;
         }
-        if let Some(obstacle) = find_claim_error(view, pod) {
-            mounts.find_claim_error = Some(obstacle.into());
-            return mounts;
+        if let Some(error) = find_claim_error(view, pod) {
+            pod_volumes.claim_error = Some(error.into());
+            return pod_volumes;
         }
-        mounts.assigned = cluster.assigned_volumes.clone();
+        pod_volumes.assigned = cluster.assigned_volumes.clone();
         // Deduplicate, because two volumes of a pod can use the same PVC.
         let claims: BTreeSet<ObjectKey> = claims_of(pod).map(|(claim, _)| claim).collect();
         for key in claims {
@@ -171,17 +173,17 @@ impl PodVolumes {
                     && other.metadata.uid != pod.metadata.uid
             };
             if has_mode(claim, "ReadWriteOncePod") {
-                mounts.in_use |= cluster.mounted.contains(&key)
+                pod_volumes.in_use |= cluster.mounted.contains(&key)
                     || view.pods_mounting(&key).any(|other| mounts_it(&other));
             }
             if let Some(volume) = bound_volume(claim) {
-                mounts.binding_in_progress |= phase_of(claim) != Some("Bound");
+                pod_volumes.binding_in_progress |= phase_of(claim) != Some("Bound");
                 match view.volume(volume) {
-                    Some(volume) => mounts.bound.push(volume.clone()),
-                    None => mounts.lost = true,
+                    Some(volume) => pod_volumes.bound.push(volume.clone()),
+                    None => pod_volumes.lost = true,
                 }
             } else if let Some(class) = class_of(view, claim) {
-                mounts.unbound.push(UnboundClaim {
+                pod_volumes.unbound.push(UnboundClaim {
                     claim: claim.clone(),
                     class: class.clone(),
                     selected: selected_node(claim)
@@ -192,19 +194,19 @@ impl PodVolumes {
                 });
             }
         }
-        mounts.unbound.sort_by_cached_key(|unbound| {
+        pod_volumes.unbound.sort_by_cached_key(|unbound| {
             let bytes = size(requested(&unbound.claim)).map(|size| size.nanos());
             (bytes, ObjectKey::of(&unbound.claim.metadata))
         });
-        mounts
+        pod_volumes
     }
 
     /// Returns true if the pod's volumes do not restrict its placement.
     pub fn is_unconstrained(&self) -> bool {
-        self.find_claim_error.is_none()
+        self.claim_error.is_none()
             && self.bound.is_empty()
             && self.unbound.is_empty()
-            && self.full.is_empty()
+            && self.nodes_over_limit.is_empty()
             && !self.in_use
             && !self.lost
     }
@@ -218,7 +220,7 @@ impl PodVolumes {
             return Err(Rejection::ClaimInUse);
         }
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        if self.full.contains(name) {
+        if self.nodes_over_limit.contains(name) {
             return Err(Rejection::TooManyVolumes);
         }
         let has_capacity = self
@@ -309,14 +311,14 @@ impl PodVolumes {
 /// Returns the writes that bind the pod's PVCs for a node, which must happen before the pod is bound. The list is empty
 /// if they were already made and the PV controller has not finished. Returns `None` if all PVCs are bound.
 pub(super) fn pre_bind(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Option<Vec<Intent>> {
-    let mounts = PodVolumes::of(cluster, pod);
-    if mounts.unbound.is_empty() && !mounts.binding_in_progress {
+    let pod_volumes = PodVolumes::of(cluster, pod);
+    if pod_volumes.unbound.is_empty() && !pod_volumes.binding_in_progress {
         return None;
     }
     let node = cluster.nodes[node].node;
     let node_name = node.metadata.name.as_deref().unwrap_or_default();
     let mut intents = Vec::new();
-    for (unbound, volume) in mounts.assign(node).unwrap_or_default() {
+    for (unbound, volume) in pod_volumes.assign(node).unwrap_or_default() {
         let claim = &unbound.claim.metadata;
         match volume {
             Some(volume) if is_reserved_for_claim(volume, &unbound.claim) => {}

@@ -8,11 +8,12 @@ use crate::pod::{is_finished, node_of};
 use crate::storage::{bound_volume, claims_of, class_of, csi_source};
 use crate::view::View;
 
-/// Volume counts for the nodes whose CSINode reports a limit. Most report none, and then nothing is counted.
+/// Volume counts for the nodes whose CSINode reports a limit. Most nodes report no limit, and their volumes are not
+/// counted.
 #[derive(Clone, Default)]
 pub(super) struct VolumeLimits {
     /// Volumes and limit, by driver and node name.
-    held: BTreeMap<(String, String), NodeVolumes>,
+    by_driver_and_node: BTreeMap<(String, String), NodeVolumes>,
 }
 
 #[derive(Clone, Default)]
@@ -39,8 +40,8 @@ fn csi_volumes_of(view: &View, pod: &Pod) -> BTreeSet<(String, String)> {
     let volumes = pod.spec.iter().flat_map(|it| it.volumes.iter().flatten());
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     for volume in volumes {
-        if let Some(own) = &volume.csi {
-            disks.insert((own.driver.clone(), format!("{uid}/{}", volume.name)));
+        if let Some(inline) = &volume.csi {
+            disks.insert((inline.driver.clone(), format!("{uid}/{}", volume.name)));
         }
     }
     disks
@@ -53,16 +54,16 @@ impl VolumeLimits {
             for driver in &node.spec.drivers {
                 let limit = driver.allocatable.as_ref().and_then(|it| it.count);
                 if let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) {
-                    let held = NodeVolumes {
+                    let node_volumes = NodeVolumes {
                         limit,
                         ..NodeVolumes::default()
                     };
                     let key_pair = (driver.name.clone(), key.name.clone());
-                    disks.held.insert(key_pair, held);
+                    disks.by_driver_and_node.insert(key_pair, node_volumes);
                 }
             }
         }
-        if !disks.held.is_empty() {
+        if !disks.by_driver_and_node.is_empty() {
             for pod in view.pods().filter(|pod| !is_finished(pod)) {
                 if let Some(node) = node_of(pod) {
                     disks.add(view, pod, node);
@@ -74,32 +75,35 @@ impl VolumeLimits {
 
     /// Adds a pod's volumes to a node's count.
     pub fn add(&mut self, view: &View, pod: &Pod, node: &str) {
-        if self.held.is_empty() {
+        if self.by_driver_and_node.is_empty() {
             return;
         }
         for (driver, volume) in csi_volumes_of(view, pod) {
-            if let Some(held) = self.held.get_mut(&(driver, node.to_owned())) {
-                held.volumes.insert(volume);
+            if let Some(node_volumes) = self.by_driver_and_node.get_mut(&(driver, node.to_owned()))
+            {
+                node_volumes.volumes.insert(volume);
             }
         }
     }
 
     /// Returns the nodes on which the pod's volumes would exceed a limit.
     pub fn nodes_over_limit(&self, view: &View, pod: &Pod) -> BTreeSet<String> {
-        if self.held.is_empty() {
+        if self.by_driver_and_node.is_empty() {
             return BTreeSet::new();
         }
         let needed = csi_volumes_of(view, pod);
-        let is_full = |driver: &str, held: &NodeVolumes| {
+        let is_full = |driver: &str, node_volumes: &NodeVolumes| {
             let more = needed
                 .iter()
-                .filter(|(of, volume)| of == driver && !held.volumes.contains(volume))
+                .filter(|(volume_driver, volume)| {
+                    volume_driver == driver && !node_volumes.volumes.contains(volume)
+                })
                 .count();
-            more > 0 && held.volumes.len() + more > held.limit
+            more > 0 && node_volumes.volumes.len() + more > node_volumes.limit
         };
-        self.held
+        self.by_driver_and_node
             .iter()
-            .filter(|((driver, _), held)| is_full(driver, held))
+            .filter(|((driver, _), node_volumes)| is_full(driver, node_volumes))
             .map(|((_, node), _)| node.clone())
             .collect()
     }

@@ -26,8 +26,8 @@ use crate::key::ObjectKey;
 use crate::pod::{is_active, node_of};
 use crate::view::{Change, Object, Transition, View, ViewError, controller_of};
 
-/// Maximum number of reconciliations. A pod needs about three and a cluster has around ten thousand pods, so a
-/// simulation that needs more is not converging.
+/// Maximum number of reconciliations. Each pod needs about three, and a large cluster has around ten thousand pods, so
+/// a simulation that needs more is not converging.
 const MAX_RECONCILIATIONS: usize = 100_000;
 
 /// Fixed seed, so that the same input gives the same result.
@@ -125,11 +125,11 @@ pub fn simulate(
         created: 0,
         reconciliations: 0,
     };
-    let mut wanted = Vec::new();
+    let mut inputs = Vec::new();
     for (number, (kind, object)) in objects.into_iter().enumerate() {
         let key = ObjectKey::new(meta::namespace(&object), meta::name(&object));
         simulation.apply(&kind, &key, object, number)?;
-        wanted.push((kind, key));
+        inputs.push((kind, key));
     }
     loop {
         simulation.settle()?;
@@ -137,7 +137,7 @@ pub fn simulate(
             break;
         }
     }
-    let outcomes = wanted.into_iter().enumerate();
+    let outcomes = inputs.into_iter().enumerate();
     let outcomes = outcomes.filter(|(_, (kind, _))| has_pods(kind));
     Ok(outcomes
         .map(|(number, (kind, key))| simulation.outcome(number, &kind, &key))
@@ -200,8 +200,8 @@ impl Simulation<'_> {
         let uid = object.metadata().uid.as_deref().unwrap_or_default();
         let pods = self.view.dependents_of(uid);
         let pods: Vec<Object> = pods.filter(|it| it.pod().is_some()).collect();
-        for gone in pods.iter().chain([object]) {
-            self.change(gone.kind(), Change::Delete(gone.key()))?;
+        for deleted in pods.iter().chain([object]) {
+            self.change(deleted.kind(), Change::Delete(deleted.key()))?;
         }
         Ok(())
     }
@@ -241,12 +241,12 @@ impl Simulation<'_> {
     /// Returns the index of the input object that this object derives from: itself, its controller or its controller's
     /// controller.
     fn origin(&self, metadata: &ObjectMeta) -> Option<usize> {
-        let of = |uid: &str| self.origins.get(uid).copied();
-        of(metadata.uid.as_deref()?).or_else(|| {
+        let origin_of = |uid: &str| self.origins.get(uid).copied();
+        origin_of(metadata.uid.as_deref()?).or_else(|| {
             let owner = controller_of(metadata)?;
-            of(&owner.uid).or_else(|| {
+            origin_of(&owner.uid).or_else(|| {
                 let owner = self.view.by_uid(&owner.uid)?;
-                of(&controller_of(owner.metadata())?.uid)
+                origin_of(&controller_of(owner.metadata())?.uid)
             })
         })
     }
@@ -333,11 +333,11 @@ impl Simulation<'_> {
         let items = queue(&self.view, &mut Plan::default());
         let decisions = items.iter().flat_map(|item| round.schedule(item));
         for (pod, decision) in decisions {
-            let (node, wanted, victims) = match decision {
+            let (node, claim_writes, victims) = match decision {
                 Decision::Scheduled {
                     node,
-                    pre_bind: wanted,
-                } => (node, wanted.unwrap_or_default(), Vec::new()),
+                    pre_bind: claim_writes,
+                } => (node, claim_writes.unwrap_or_default(), Vec::new()),
                 Decision::Nominated { node, victims, .. } => (node, Vec::new(), victims),
                 Decision::Unschedulable(_) => continue,
             };
@@ -345,7 +345,7 @@ impl Simulation<'_> {
             placements.push(Placement {
                 pod: ObjectKey::of(&pod.metadata),
                 node: node.to_owned(),
-                pre_bind: wanted,
+                pre_bind: claim_writes,
                 victims: victims.collect(),
             });
         }
@@ -368,8 +368,8 @@ impl Simulation<'_> {
                 self.execute(intent.action, None)?;
             }
             for victim in placement.victims {
-                let gone = self.preempted.entry(placement.pod.clone()).or_default();
-                gone.push(victim.to_string());
+                let deleted = self.preempted.entry(placement.pod.clone()).or_default();
+                deleted.push(victim.to_string());
                 self.change(kinds::POD, Change::Delete(victim))?;
             }
             match needs_another_pass {
@@ -401,8 +401,9 @@ impl Simulation<'_> {
     }
 
     fn outcome(&self, number: usize, kind: &Kind, key: &ObjectKey) -> Outcome {
-        let own = |pod: &&Arc<Pod>| is_active(pod) && self.origin(&pod.metadata) == Some(number);
-        let pods: Vec<&Arc<Pod>> = self.view.pods().filter(own).collect();
+        let derives_from_input =
+            |pod: &&Arc<Pod>| is_active(pod) && self.origin(&pod.metadata) == Some(number);
+        let pods: Vec<&Arc<Pod>> = self.view.pods().filter(derives_from_input).collect();
         let waiting = pods.iter().find(|pod| node_of(pod).is_none());
         let obstacle = waiting.and_then(|pod| explain(&self.view, &ObjectKey::of(&pod.metadata)));
         let pod_outcomes = pods.iter().map(|pod| {

@@ -10,7 +10,7 @@ use serde_json::Value;
 use trireme_model::dra::{DeviceProperties, results_of};
 use trireme_model::typed::Typed;
 
-use super::index::{put, take};
+use super::index::{insert_entry, remove_entry};
 use super::object::Store;
 use super::{Object, View};
 use crate::dra::{consumers, used_by};
@@ -25,21 +25,21 @@ pub struct Slice {
     pub metadata: ObjectMeta,
     pub spec: ResourceSliceSpec,
     /// The selector input for each device.
-    pub traits: Vec<DeviceProperties>,
+    pub properties: Vec<DeviceProperties>,
 }
 
 impl Typed for Slice {
     fn read(value: Value) -> serde_json::Result<Self> {
         let driver = value["spec"]["driver"].as_str().unwrap_or_default();
         let devices = value["spec"]["devices"].as_array().into_iter().flatten();
-        let traits = devices
+        let properties = devices
             .map(|device| DeviceProperties::of(driver, device))
             .collect();
         let ResourceSlice { metadata, spec } = ResourceSlice::read(value)?;
         Ok(Slice {
             metadata,
             spec,
-            traits,
+            properties,
         })
     }
 }
@@ -68,24 +68,24 @@ pub(crate) struct DeviceIndexes {
 impl DeviceIndexes {
     /// Adds an object to the indexes, or removes it.
     pub fn update(&mut self, key: &ObjectKey, object: &Object, added: bool) {
-        fn note<K: Ord>(index: &mut Index<K>, by: K, key: &ObjectKey, added: bool) {
+        fn update_index<K: Ord>(index: &mut Index<K>, by: K, key: &ObjectKey, added: bool) {
             match added {
-                true => put(index, by, key.clone()),
-                false => take(index, &by, key),
+                true => insert_entry(index, by, key.clone()),
+                false => remove_entry(index, &by, key),
             }
         }
         match object {
             Object::Pod(pod) => {
                 for claim in used_by(pod) {
-                    note(&mut self.pods_by_claim, claim, key, added);
+                    update_index(&mut self.pods_by_claim, claim, key, added);
                 }
             }
             Object::ResourceSlice(slice) => {
-                note(&mut self.slices_by_pool, slice.pool(), key, added)
+                update_index(&mut self.slices_by_pool, slice.pool(), key, added)
             }
             Object::ResourceClaim(claim) => {
                 for consumer in consumers(claim) {
-                    note(
+                    update_index(
                         &mut self.claims_by_consumer,
                         consumer.uid.clone(),
                         key,
@@ -94,7 +94,7 @@ impl DeviceIndexes {
                 }
                 for result in results_of(claim) {
                     let pool = (result.driver.clone(), result.pool.clone());
-                    note(&mut self.claims_by_pool, pool, key, added);
+                    update_index(&mut self.claims_by_pool, pool, key, added);
                 }
             }
             _ => {}

@@ -224,10 +224,10 @@ impl View {
                 .iter()
                 .filter_map(|key| self.objects.pods.get(key))
                 .filter(|pod| {
-                    let own = pod.metadata.labels.as_ref();
-                    labels
-                        .iter()
-                        .all(|(name, value)| own.and_then(|own| own.get(name)) == Some(value))
+                    let pod_labels = pod.metadata.labels.as_ref();
+                    labels.iter().all(|(name, value)| {
+                        pod_labels.and_then(|pod_labels| pod_labels.get(name)) == Some(value)
+                    })
                 })
                 .collect(),
         }
@@ -246,7 +246,7 @@ impl View {
             .filter_map(|key| self.objects.replica_sets.get(key))
     }
 
-    /// Returns the EndpointSlices whose `kubernetes.io/service-name` label names the Service.
+    /// Returns the EndpointSlices whose `kubernetes.io/service-name` label refers to the Service.
     pub fn slices_of<'a>(
         &'a self,
         service: &ObjectKey,

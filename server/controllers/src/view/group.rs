@@ -29,7 +29,7 @@ impl Typed for PodGroup {
     fn read(value: Value) -> serde_json::Result<Self> {
         let spec = &value["spec"];
         let gang = &spec["schedulingPolicy"]["gang"]["minCount"];
-        let least = gang.as_u64().or_else(|| spec["minMember"].as_u64());
+        let min_count = gang.as_u64().or_else(|| spec["minMember"].as_u64());
         let amounts = spec["minResources"].as_object().into_iter().flatten();
         let amounts = amounts.filter_map(|(resource, amount)| {
             let amount = Quantity(amount.as_str()?.to_owned());
@@ -38,7 +38,9 @@ impl Typed for PodGroup {
         let amounts: BTreeMap<String, Quantity> = amounts.collect();
         Ok(Self {
             metadata: ObjectMeta::read(value["metadata"].clone())?,
-            min_members: least.and_then(|it| usize::try_from(it).ok()).unwrap_or(1),
+            min_members: min_count
+                .and_then(|it| usize::try_from(it).ok())
+                .unwrap_or(1),
             resources: Resources::parse(Some(&amounts)),
             object: value,
         })

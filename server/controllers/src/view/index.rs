@@ -14,7 +14,7 @@ use super::group::group_of;
 use crate::key::ObjectKey;
 use crate::storage;
 
-/// Label that names the Service to which an EndpointSlice belongs.
+/// Label with the name of the Service to which an EndpointSlice belongs.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 #[derive(Clone, Debug, Default)]
@@ -86,11 +86,11 @@ fn service_of(metadata: &ObjectMeta) -> Option<ObjectKey> {
     Some(ObjectKey::new(metadata.namespace.clone()?, name.clone()))
 }
 
-pub(super) fn put<K: Ord, V: Ord>(map: &mut BTreeMap<K, BTreeSet<V>>, key: K, value: V) {
+pub(super) fn insert_entry<K: Ord, V: Ord>(map: &mut BTreeMap<K, BTreeSet<V>>, key: K, value: V) {
     map.entry(key).or_default().insert(value);
 }
 
-pub(super) fn take<K: Ord, V: Ord>(map: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value: &V) {
+pub(super) fn remove_entry<K: Ord, V: Ord>(map: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value: &V) {
     if let Some(values) = map.get_mut(key) {
         values.remove(value);
         if values.is_empty() {
@@ -117,7 +117,7 @@ impl Indexes {
             self.by_uid.insert(uid.clone(), (kind.clone(), key.clone()));
         }
         for owner in metadata.owner_references.iter().flatten() {
-            put(
+            insert_entry(
                 &mut self.dependents,
                 owner.uid.clone(),
                 (kind.clone(), key.clone()),
@@ -131,7 +131,7 @@ impl Indexes {
             }
             Object::ReplicaSet(_) => {
                 if let Some(owner) = controller_of(metadata) {
-                    put(
+                    insert_entry(
                         &mut self.replica_sets_by_controller,
                         owner.uid.clone(),
                         key.clone(),
@@ -140,17 +140,17 @@ impl Indexes {
             }
             Object::EndpointSlice(_) => {
                 if let Some(service) = service_of(metadata) {
-                    put(&mut self.slices_by_service, service, key.clone());
+                    insert_entry(&mut self.slices_by_service, service, key.clone());
                 }
             }
             Object::PersistentVolume(volume) => {
                 if let Some(claim) = storage::claim_of_volume(volume) {
-                    put(&mut self.volumes_by_claim, claim, key.clone());
+                    insert_entry(&mut self.volumes_by_claim, claim, key.clone());
                 }
             }
             Object::VolumeAttachment(attachment) => {
                 let volume = storage::attached_volume(attachment).to_owned();
-                put(&mut self.attachments_by_volume, volume, key.clone());
+                insert_entry(&mut self.attachments_by_volume, volume, key.clone());
             }
             _ => {}
         }
@@ -164,7 +164,7 @@ impl Indexes {
             self.by_uid.remove(uid);
         }
         for owner in metadata.owner_references.iter().flatten() {
-            take(
+            remove_entry(
                 &mut self.dependents,
                 &owner.uid,
                 &(kind.clone(), key.clone()),
@@ -178,22 +178,22 @@ impl Indexes {
             }
             Object::ReplicaSet(_) => {
                 if let Some(owner) = controller_of(metadata) {
-                    take(&mut self.replica_sets_by_controller, &owner.uid, key);
+                    remove_entry(&mut self.replica_sets_by_controller, &owner.uid, key);
                 }
             }
             Object::EndpointSlice(_) => {
                 if let Some(service) = service_of(metadata) {
-                    take(&mut self.slices_by_service, &service, key);
+                    remove_entry(&mut self.slices_by_service, &service, key);
                 }
             }
             Object::PersistentVolume(volume) => {
                 if let Some(claim) = storage::claim_of_volume(volume) {
-                    take(&mut self.volumes_by_claim, &claim, key);
+                    remove_entry(&mut self.volumes_by_claim, &claim, key);
                 }
             }
             Object::VolumeAttachment(attachment) => {
                 let volume = storage::attached_volume(attachment).to_owned();
-                take(&mut self.attachments_by_volume, &volume, key);
+                remove_entry(&mut self.attachments_by_volume, &volume, key);
             }
             _ => {}
         }
@@ -201,8 +201,10 @@ impl Indexes {
 
     fn add_pod(&mut self, key: &ObjectKey, pod: &Pod) {
         match controller_of(&pod.metadata) {
-            Some(owner) => put(&mut self.pods_by_controller, owner.uid.clone(), key.clone()),
-            None => put(&mut self.orphan_pods, key.namespace.clone(), key.clone()),
+            Some(owner) => {
+                insert_entry(&mut self.pods_by_controller, owner.uid.clone(), key.clone())
+            }
+            None => insert_entry(&mut self.orphan_pods, key.namespace.clone(), key.clone()),
         }
         for (name, value) in pod.metadata.labels.iter().flatten() {
             let values = self
@@ -211,20 +213,20 @@ impl Indexes {
                 .or_default()
                 .entry(name.clone())
                 .or_default();
-            put(values, value.clone(), key.clone());
+            insert_entry(values, value.clone(), key.clone());
         }
         for (claim, _) in storage::claims_of(pod) {
-            put(&mut self.pods_by_claim, claim, key.clone());
+            insert_entry(&mut self.pods_by_claim, claim, key.clone());
         }
         if let Some(group) = group_of(pod) {
-            put(&mut self.pods_by_group, group, key.clone());
+            insert_entry(&mut self.pods_by_group, group, key.clone());
         }
         if is_finished(pod) {
             self.finished_pods.insert((created(pod), key.clone()));
         }
         match node_of(pod) {
             Some(node) => {
-                put(&mut self.pods_by_node, node.to_owned(), key.clone());
+                insert_entry(&mut self.pods_by_node, node.to_owned(), key.clone());
                 if is_finished(pod) {
                     return;
                 }
@@ -246,13 +248,13 @@ impl Indexes {
 
     fn remove_pod(&mut self, key: &ObjectKey, pod: &Pod) {
         match controller_of(&pod.metadata) {
-            Some(owner) => take(&mut self.pods_by_controller, &owner.uid, key),
-            None => take(&mut self.orphan_pods, &key.namespace, key),
+            Some(owner) => remove_entry(&mut self.pods_by_controller, &owner.uid, key),
+            None => remove_entry(&mut self.orphan_pods, &key.namespace, key),
         }
         if let Some(names) = self.pods_by_label.get_mut(&key.namespace) {
             for (name, value) in pod.metadata.labels.iter().flatten() {
                 if let Some(values) = names.get_mut(name) {
-                    take(values, value, key);
+                    remove_entry(values, value, key);
                     if values.is_empty() {
                         names.remove(name);
                     }
@@ -263,13 +265,13 @@ impl Indexes {
             }
         }
         for (claim, _) in storage::claims_of(pod) {
-            take(&mut self.pods_by_claim, &claim, key);
+            remove_entry(&mut self.pods_by_claim, &claim, key);
         }
         if let Some(group) = group_of(pod) {
-            take(&mut self.pods_by_group, &group, key);
+            remove_entry(&mut self.pods_by_group, &group, key);
         }
         if let Some(node) = node_of(pod) {
-            take(&mut self.pods_by_node, &node.to_owned(), key);
+            remove_entry(&mut self.pods_by_node, &node.to_owned(), key);
         }
         self.finished_pods.remove(&(created(pod), key.clone()));
         self.pending_pods.remove(key);

@@ -54,7 +54,7 @@ macro_rules! typed {
         #[derive(Clone, Debug)]
         pub enum Object {
             $($(#[$doc])* $variant(Arc<$content>),)*
-            Other(Arc<Outline>),
+            Other(Arc<PartialObject>),
         }
 
         /// All objects in a view, by kind.
@@ -62,7 +62,7 @@ macro_rules! typed {
         pub(crate) struct Objects {
             $(pub $store: Store<$content>,)*
             /// Metadata of every other kind, for garbage collection and namespace deletion.
-            pub others: BTreeMap<Kind, Store<Outline>>,
+            pub others: BTreeMap<Kind, Store<PartialObject>>,
         }
 
         impl Object {
@@ -83,7 +83,7 @@ macro_rules! typed {
                 meta::metadata_mut(&mut value).remove("annotations");
                 let metadata = value.get_mut("metadata").map(Value::take);
                 let metadata: Arc<ObjectMeta> = read(kind, metadata.unwrap_or_default())?;
-                Ok(Object::Other(Arc::new(Outline {
+                Ok(Object::Other(Arc::new(PartialObject {
                     kind: kind.clone(),
                     metadata: Arc::unwrap_or_clone(metadata),
                     replicas,
@@ -93,7 +93,7 @@ macro_rules! typed {
             pub fn kind(&self) -> &Kind {
                 match self {
                     $(Object::$variant(_) => kinds::$kind,)*
-                    Object::Other(decode_partial) => &decode_partial.kind,
+                    Object::Other(it) => &it.kind,
                 }
             }
 
@@ -116,11 +116,11 @@ macro_rules! typed {
             /// Returns the keys of all objects of a kind, optionally limited to one namespace.
             pub fn keys(&self, kind: &Kind, namespace: Option<&str>) -> Vec<ObjectKey> {
                 let mut keys = match self.others.get(kind) {
-                    Some(others) => pick(others, namespace),
+                    Some(others) => keys_in(others, namespace),
                     None => Vec::new(),
                 };
                 $(if kind == kinds::$kind {
-                    keys.extend(pick(&self.$store, namespace));
+                    keys.extend(keys_in(&self.$store, namespace));
                 })*
                 keys
             }
@@ -202,7 +202,7 @@ typed! {
 
 /// The metadata of an object whose content no controller reads.
 #[derive(Clone, Debug)]
-pub struct Outline {
+pub struct PartialObject {
     pub kind: Kind,
     pub metadata: ObjectMeta,
     /// The desired replica count, if the kind has a `scale` subresource.
@@ -268,14 +268,14 @@ impl Typed for SecretSummary {
             text.filter(|text| type_ == Self::ACCOUNT_TOKEN && !text.is_empty())
         };
         let has_token = entry("token").is_some();
-        let authority = entry("ca.crt").map(str::to_owned);
-        let (ends, signer) = (bootstrap::expiration(&value), bootstrap::signer(&value));
+        let ca_cert = entry("ca.crt").map(str::to_owned);
+        let (expiration, signer) = (bootstrap::expiration(&value), bootstrap::signer(&value));
         Ok(Self {
             metadata,
             type_,
             has_token,
-            ca_cert: authority,
-            expiration: ends,
+            ca_cert,
+            expiration,
             signer,
         })
     }
@@ -298,7 +298,7 @@ fn read<T: Typed>(kind: &Kind, value: Value) -> Result<Arc<T>, ViewError> {
         })
 }
 
-fn pick<T>(map: &BTreeMap<ObjectKey, T>, namespace: Option<&str>) -> Vec<ObjectKey> {
+fn keys_in<T>(map: &BTreeMap<ObjectKey, T>, namespace: Option<&str>) -> Vec<ObjectKey> {
     match namespace {
         None => map.keys().cloned().collect(),
         Some(namespace) => in_namespace(map, namespace)

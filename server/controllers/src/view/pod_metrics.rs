@@ -1,5 +1,5 @@
-//! HPA state in the view: the latest pod metrics, and each HPA's history of recommendations and scaling events. A new
-//! leader starts without any of it.
+//! HPA state in the view: the latest pod metrics, and each HPA's history of recommendations and scaling events. This
+//! state is not persisted, so a new leader starts without it.
 
 use std::collections::BTreeMap;
 

@@ -68,8 +68,8 @@ impl Resources {
             .saturating_add(other.ephemeral_storage_bytes);
         self.pods += other.pods;
         for (name, amount) in &other.extended {
-            let own = self.extended.entry(name.clone()).or_default();
-            *own = own.saturating_add(*amount);
+            let total = self.extended.entry(name.clone()).or_default();
+            *total = total.saturating_add(*amount);
         }
     }
 
@@ -81,9 +81,9 @@ impl Resources {
             .saturating_sub(other.ephemeral_storage_bytes);
         self.pods -= other.pods;
         for (name, amount) in &other.extended {
-            if let Some(own) = self.extended.get_mut(name) {
-                *own = own.saturating_sub(*amount);
-                if *own == 0 {
+            if let Some(total) = self.extended.get_mut(name) {
+                *total = total.saturating_sub(*amount);
+                if *total == 0 {
                     self.extended.remove(name);
                 }
             }
@@ -97,8 +97,8 @@ impl Resources {
             .ephemeral_storage_bytes
             .max(other.ephemeral_storage_bytes);
         for (name, amount) in &other.extended {
-            let own = self.extended.entry(name.clone()).or_default();
-            *own = (*own).max(*amount);
+            let total = self.extended.entry(name.clone()).or_default();
+            *total = (*total).max(*amount);
         }
     }
 }
@@ -142,8 +142,8 @@ impl PodDemand {
         };
         let sum = |scored: bool| {
             let of = |container: &Container| {
-                let held = resize::effective_resources(pod, container, Side::Requests);
-                let requests = Resources::parse(Some(&*held));
+                let effective = resize::effective_resources(pod, container, Side::Requests);
+                let requests = Resources::parse(Some(&*effective));
                 if scored {
                     with_defaults(container, requests)
                 } else {

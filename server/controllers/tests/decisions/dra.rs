@@ -139,7 +139,7 @@ fn numbered(values: impl IntoIterator<Item = i64>) -> String {
     json!({"devices": values.into_iter().enumerate().map(device).collect::<Value>()}).to_string()
 }
 
-fn selecting(condition: &str) -> String {
+fn cel_selector(condition: &str) -> String {
     format!("selectors: [{{cel: {{expression: \"device.attributes['x.io'].{condition}\"}}}}]")
 }
 
@@ -149,18 +149,18 @@ fn pod_waits_for_matching_devices_and_reports_why() {
     fixture.slice("a", &numbered([1, 2, 2]));
     fixture.slice("b", &numbered([1]));
     assert_eq!(
-        fixture.request("p", &format!("count: 2, {}", selecting("n == 2"))),
+        fixture.request("p", &format!("count: 2, {}", cel_selector("n == 2"))),
         "a: d1 d2"
     );
     assert_eq!(
-        fixture.request("q", &selecting("n == 2")),
-        "wants 1, free 0 of 2"
+        fixture.request("q", &cel_selector("n == 2")),
+        "requested 1, free 0 of 2"
     );
     assert!(fixture.has_event_containing("0/2 nodes are available: 2 cannot allocate all claims."));
     fixture.delete_pod("p");
     assert_eq!(fixture.outcome("q"), "a: d1");
     assert_eq!(
-        fixture.request("r", &selecting("colour == 1")),
+        fixture.request("r", &cel_selector("colour == 1")),
         "with device d0 of x.io"
     );
     assert!(fixture.has_event_containing("CEL runtime error: no such key: colour"));
@@ -187,7 +187,7 @@ fn allocation_mode_all_needs_complete_pools_and_admin_access_consumes_nothing() 
     let admin = "allocationMode: All, adminAccess: true";
     assert_eq!(
         fixture.request("p", admin),
-        "wants all, free 0 of 0; pool x.io/a has 1 of 2 slices"
+        "requested all, free 0 of 0; pool x.io/a has 1 of 2 slices"
     );
     fixture.slice(
         "a2",
@@ -197,7 +197,7 @@ fn allocation_mode_all_needs_complete_pools_and_admin_access_consumes_nothing() 
     assert_eq!(fixture.claim("q", ONE), "a: one");
     assert_eq!(
         fixture.request("r", "allocationMode: All"),
-        "wants all, free 1 of 2"
+        "requested all, free 1 of 2"
     );
     assert_eq!(fixture.request("s", admin), "a: one two");
 }
@@ -268,7 +268,7 @@ fn first_alternative_is_preferred_and_its_config_applied() {
 fn pods_sharing_a_claim_run_where_its_devices_are_accessible() {
     let on_b = "{nodeSelector: {kubernetes.io/hostname: b}}";
     let only_a = "{nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [a]}]}]}";
-    for (reach, second) in [
+    for (node_selection, second) in [
         ("allNodes: true", json!("b")),
         ("allNodes: true, bindsToNode: true", Value::Null),
         ("nodeName: a", Value::Null),
@@ -278,7 +278,7 @@ fn pods_sharing_a_claim_run_where_its_devices_are_accessible() {
         fixture.slice(
             "net",
             &format!(
-                "{{nodeName: null, perDeviceNodeSelection: true, devices: [{{name: d, {reach}}}]}}"
+                "{{nodeName: null, perDeviceNodeSelection: true, devices: [{{name: d, {node_selection}}}]}}"
             ),
         );
         fixture.pod("p", "p", &on_b.replace(": b", ": a"));
@@ -287,7 +287,7 @@ fn pods_sharing_a_claim_run_where_its_devices_are_accessible() {
         assert_eq!(
             (fixture.node("p"), fixture.node("q")),
             (json!("a"), second),
-            "{reach}"
+            "{node_selection}"
         );
     }
 }
@@ -309,7 +309,7 @@ fn partitions_of_one_card_do_not_overlap() {
             .to_string(),
     );
     assert_eq!(fixture.request("p", "count: 2"), "a: left right");
-    assert_eq!(fixture.claim("q", ONE), "wants 1, free 0 of 3");
+    assert_eq!(fixture.claim("q", ONE), "requested 1, free 0 of 3");
     fixture.delete_pod("p");
     assert_eq!(fixture.outcome("q"), "a: whole");
 }
@@ -325,21 +325,21 @@ fn shared_device_is_allocated_until_capacity_is_exhausted() {
             "{{devices: [{{name: d, allowMultipleAllocations: true, capacity: {capacity}}}]}}"
         ),
     );
-    for (name, wanted, given) in [
+    for (name, requested, consumed) in [
         ("p", "m: 6Gi", None),
         ("q", "x.io/m: 4Gi", Some("5Gi")),
         ("r", "m: 2Gi", None),
         ("s", "", Some("1Gi")),
     ] {
-        fixture.request(name, &format!("capacity: {{requests: {{{wanted}}}}}"));
+        fixture.request(name, &format!("capacity: {{requests: {{{requested}}}}}"));
         assert_eq!(
             at(
                 &fixture.allocation(name),
                 "/devices/results/0/consumedCapacity/m"
             )
             .as_str(),
-            given,
-            "{wanted}"
+            consumed,
+            "{requested}"
         );
     }
 }
@@ -350,7 +350,7 @@ fn tainted_device_requires_toleration() {
     fixture.slice("a", "{devices: [{name: d, taints: [{key: hot, value: very, effect: NoSchedule}, {key: old, effect: None}]}]}");
     assert_eq!(
         fixture.request("p", "tolerations: [{key: hot}]"),
-        "wants 1, free 0 of 1; 1 tainted"
+        "requested 1, free 0 of 1; 1 tainted"
     );
     assert_eq!(
         fixture.request("q", "tolerations: [{key: hot, operator: Exists}]"),

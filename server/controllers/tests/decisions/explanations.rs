@@ -80,9 +80,9 @@ fn every_reason_has_its_amounts_labels_and_names() {
         rejections(&explanation),
         [
             "a: node(s) had untolerated taint {role: x}: NoSchedule, which the pod does not tolerate; node(s) \
-             didn't match Pod's node affinity/selector: wants disk=ssd, has hdd; Insufficient cpu: wants 3, free 2 \
-             of 2",
-            "b: Insufficient cpu: wants 3, free 1.2 of 4",
+             didn't match Pod's node affinity/selector: requires disk=ssd, node has hdd; Insufficient cpu: \
+             requested 3, free 2 of 2",
+            "b: Insufficient cpu: requested 3, free 1.2 of 4",
         ]
     );
     assert_eq!(
@@ -107,9 +107,9 @@ fn explanation_matches_scheduler_plan() {
     for (name, node) in bindings(&scheduler::plan(&cluster, 0)) {
         assert_eq!(explain(&cluster, &name).next, Some(node));
     }
-    let waits = explain(&cluster, "q");
-    assert_eq!(waits.next, None);
-    assert!(waits.message.unwrap().contains("2 Insufficient cpu"));
+    let pending = explain(&cluster, "q");
+    assert_eq!(pending.next, None);
+    assert!(pending.message.unwrap().contains("2 Insufficient cpu"));
 }
 
 #[test]
@@ -184,9 +184,12 @@ fn node_names(outcome: &Outcome) -> Vec<&str> {
 
 #[test]
 fn what_if_runs_workload_controllers() {
-    let keeps = json!({"metadata": {"annotations": {DIRECTORY: "/volumes"}}});
+    let with_local_path = json!({"metadata": {"annotations": {DIRECTORY: "/volumes"}}});
     let mut cluster = view(
-        vec![node("a", keeps.clone()), node("b", keeps)],
+        vec![
+            node("a", with_local_path.clone()),
+            node("b", with_local_path),
+        ],
         vec![placed(pod("old", requesting("1", "1Gi")), "a")],
     );
     let class = json!({"metadata": {"name": "local-path", "uid": "class",
@@ -230,7 +233,7 @@ fn what_if_runs_workload_controllers() {
     );
     assert_eq!(node_names(&outcomes[4]), ["-"]);
     let obstacle = outcomes[4].obstacle.as_ref().unwrap();
-    assert!(rejections(obstacle)[0].contains("Insufficient cpu: wants 3"));
+    assert!(rejections(obstacle)[0].contains("Insufficient cpu: requested 3"));
 }
 
 #[test]
@@ -244,10 +247,13 @@ fn what_if_updates_existing_workloads() {
     let mut set = workload("web", 1, "1500m");
     set["metadata"]["namespace"] = json!("default");
     set["metadata"]["uid"] = json!("web");
-    let mut own = placed(pod("web-1", requesting("1500m", "64Mi")), "b");
-    own["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet",
+    let mut running = placed(pod("web-1", requesting("1500m", "64Mi")), "b");
+    running["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet",
         "name": "web", "uid": "web", "controller": true}]);
-    let mut cluster = view(vec![node("a", json!({})), node("b", json!({}))], vec![own]);
+    let mut cluster = view(
+        vec![node("a", json!({})), node("b", json!({}))],
+        vec![running],
+    );
     cluster
         .update(kinds::REPLICA_SET, Change::Upsert(set))
         .unwrap();

@@ -81,8 +81,8 @@ fn gang_is_scheduled_all_or_nothing() {
     let bound = bindings(&scheduler::plan(&cluster, 1));
     assert_eq!(bound.len(), 1);
     assert_eq!(bound[0].0, "small");
-    let gone = ObjectKey::new("default", "small");
-    cluster.update(kinds::POD, Change::Delete(gone)).unwrap();
+    let key = ObjectKey::new("default", "small");
+    cluster.update(kinds::POD, Change::Delete(key)).unwrap();
     add(&mut cluster, kinds::NODE, node("c", json!({})));
     for seed in 0..20 {
         assert_eq!(bindings(&scheduler::plan(&cluster, seed)).len(), 4);
@@ -119,7 +119,7 @@ fn incomplete_gang_reports_what_is_missing() {
     add(&mut cluster, kinds::POD, second);
     assert_eq!(
         explain(&cluster, "labelled").0,
-        "PodGroup default/plugin requires more cpu than the cluster has available: wants 9, free 4 of 4"
+        "PodGroup default/plugin requires more cpu than the cluster has available: requested 9, free 4 of 4"
     );
     plugin["spec"]["minResources"]["cpu"] = json!("4");
     add(&mut cluster, kind, plugin);
@@ -159,9 +159,9 @@ fn no_preemption_unless_the_whole_gang_fits() {
 
 #[test]
 fn older_incomplete_gang_preempts_younger_one() {
-    let there =
+    let running_member =
         |group: &str, node: &str| placed(member(group, &format!("{group}-there"), "1"), node);
-    let mut pods = vec![there("older", "a"), there("younger", "b")];
+    let mut pods = vec![running_member("older", "a"), running_member("younger", "b")];
     for group in ["older", "younger"] {
         pods.push(member(group, &format!("{group}-back"), "2"));
     }

@@ -39,15 +39,15 @@ fn failed(world: &World) -> Value {
     at(job, "/status/failed")
 }
 
-/// A deleted node never reports that its pod terminated, but with `podReplacementPolicy: Failed` the Job waits for
-/// that.
+/// The node of a pod may be deleted before it reports that the pod terminated. With `podReplacementPolicy: Failed`, the
+/// Job waits for a terminal phase, so the pod garbage collector must mark the pod `Failed`.
 #[test]
 fn pod_on_deleted_node_is_marked_failed() {
     let (mut world, node) = job(1, json!({"podReplacementPolicy": "Failed"}));
     let before = meta::uid(pod(&world)).to_owned();
     world.power_off(&node);
-    let gone = world.delete(kinds::NODE, ObjectKey::cluster(&*node), None, "Background");
-    gone.unwrap();
+    let deletion = world.delete(kinds::NODE, ObjectKey::cluster(&*node), None, "Background");
+    deletion.unwrap();
     world.run_for(90, |_| {});
     assert_ne!(meta::uid(pod(&world)), before);
     assert_eq!(failed(&world), 1);

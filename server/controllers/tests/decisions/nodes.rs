@@ -133,11 +133,11 @@ fn node_evictions_are_rate_limited() {
         for node in &names[..lost] {
             world.alive.remove(*node);
         }
-        for (seconds, wanted) in [(12, 1), (interval_s - 4, 1), (4, 2)] {
+        for (seconds, expected) in [(12, 1), (interval_s - 4, 1), (4, 2)] {
             world.advance(SignedDuration::from_secs(seconds));
             let taints = names.iter().flat_map(|node| taints(&world, node));
-            let emptied = taints.filter(|it| it.ends_with("NoExecute")).count();
-            assert_eq!(emptied, wanted, "cluster of {all} nodes");
+            let evicted_nodes = taints.filter(|it| it.ends_with("NoExecute")).count();
+            assert_eq!(evicted_nodes, expected, "cluster of {all} nodes");
         }
     }
 }
@@ -157,13 +157,13 @@ fn eviction_respects_toleration_seconds() {
     world.settle();
     world.alive.remove("n1");
     world.advance(SignedDuration::from_secs(35));
-    let leaving = |world: &World| {
+    let is_terminating = |world: &World| {
         let pod = world.get(kinds::POD, "default", "patient").unwrap();
         !at(pod, "/metadata/deletionTimestamp").is_null()
     };
-    assert!(!leaving(&world));
+    assert!(!is_terminating(&world));
     world.advance(SignedDuration::from_secs(8));
-    assert!(leaving(&world));
+    assert!(is_terminating(&world));
 }
 
 #[test]

@@ -162,8 +162,8 @@ fn ownership_cycles_are_deleted() {
             .unwrap();
         world.settle();
         for name in names {
-            let left = world.get(kinds::CONFIG_MAP, "default", name);
-            assert!(left.is_none(), "{propagation}: {left:?}");
+            let remaining = world.get(kinds::CONFIG_MAP, "default", name);
+            assert!(remaining.is_none(), "{propagation}: {remaining:?}");
         }
         world.assert_fixpoint();
     }
@@ -226,9 +226,9 @@ fn namespace_gets_default_objects_and_is_emptied_on_deletion() {
 #[test]
 fn stuck_namespace_reports_remaining_content() {
     let mut world = cluster(8);
-    let held = json!({"apiVersion": "v1", "kind": "ConfigMap",
+    let with_finalizer = json!({"apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"name": "held", "namespace": "default", "finalizers": ["example.com/hold"]}});
-    world.create(kinds::CONFIG_MAP, held).unwrap();
+    world.create(kinds::CONFIG_MAP, with_finalizer).unwrap();
     let key = ObjectKey::cluster("default");
     world
         .delete(kinds::NAMESPACE, key, None, "Background")

@@ -96,14 +96,14 @@ fn preemption_prefers_nodes_without_pdb_violations() {
 
 #[test]
 fn preemption_resolves_anti_affinity() {
-    let apart = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
+    let anti_affinity = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
         {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "loud"}}}]}});
     let loud = |mut pod: Value| {
         pod["metadata"]["labels"] = json!({"app": "loud"});
         pod
     };
-    let mut shy = waiting("shy", "1m", 10);
-    shy["spec"]["affinity"] = apart.clone();
+    let mut incoming = waiting("shy", "1m", 10);
+    incoming["spec"]["affinity"] = anti_affinity.clone();
     let near = || {
         vec![
             loud(on("a1", "a", "1m", 7)),
@@ -112,17 +112,17 @@ fn preemption_resolves_anti_affinity() {
         ]
     };
     let expected = (vec!["b1".to_owned()], vec!["b".to_owned()]);
-    let pods = [near(), vec![shy]].concat();
+    let pods = [near(), vec![incoming]].concat();
     let plan = scheduler::plan(&view(two_nodes(), pods), 7);
     assert_eq!(preempted(&plan), expected);
     // The result is the same if the existing pods have the anti-affinity.
-    let keep_away = near().into_iter().map(|mut pod| {
+    let with_anti_affinity = near().into_iter().map(|mut pod| {
         if pod["metadata"]["labels"]["app"] == "loud" {
-            pod["spec"]["affinity"] = apart.clone();
+            pod["spec"]["affinity"] = anti_affinity.clone();
         }
         pod
     });
-    let pods = keep_away.chain([loud(waiting("one more", "1m", 10))]);
+    let pods = with_anti_affinity.chain([loud(waiting("one more", "1m", 10))]);
     let plan = scheduler::plan(&view(two_nodes(), pods.collect()), 7);
     assert_eq!(preempted(&plan), expected);
 }
@@ -148,10 +148,10 @@ fn preemption_resolves_topology_skew() {
 
 #[test]
 fn freed_resources_are_reserved_for_nominated_pod() {
-    let mut leaving = on("a1", "a", "2", 1);
-    leaving["metadata"]["deletionTimestamp"] = "2030-01-01T01:00:30Z".into();
+    let mut terminating = on("a1", "a", "2", 1);
+    terminating["metadata"]["deletionTimestamp"] = "2030-01-01T01:00:30Z".into();
     let pods = vec![
-        leaving,
+        terminating,
         on("a2", "a", "0", 1),
         waiting("important", "2", 10),
         waiting("small", "1", 1),

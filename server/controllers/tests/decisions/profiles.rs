@@ -1,4 +1,4 @@
-//! Tests for scheduler profiles: each pod is scheduled by the profile that it names.
+//! Tests for scheduler profiles: each pod is scheduled by the profile in its `spec.schedulerName`.
 
 use serde_json::{Value, json};
 use trireme_controllers::{Action, Change, ObjectKey, View, scheduler};
@@ -23,7 +23,7 @@ fn configure(view: &mut View, profiles: &str) {
     assert!(names.len() > 1, "the scheduler configuration is invalid");
 }
 
-fn of(scheduler: &str, name: &str, spec: Value) -> Value {
+fn pod_with_scheduler(scheduler: &str, name: &str, spec: Value) -> Value {
     let mut pod = pod(name, spec);
     pod["spec"]["schedulerName"] = scheduler.into();
     pod
@@ -45,13 +45,13 @@ fn failure_message(view: &View) -> String {
 #[test]
 fn each_profile_has_its_own_scoring_strategy() {
     let nodes = ["empty", "full"].map(|name| node(name, json!({})));
-    let there = placed(pod("there", requesting("1", "2Gi")), "full");
+    let existing = placed(pod("there", requesting("1", "2Gi")), "full");
     let mut cluster = view(
         nodes.to_vec(),
         vec![
-            there,
-            of("packed", "dense", requesting("500m", "1Gi")),
-            of("default-scheduler", "wide", requesting("500m", "1Gi")),
+            existing,
+            pod_with_scheduler("packed", "dense", requesting("500m", "1Gi")),
+            pod_with_scheduler("default-scheduler", "wide", requesting("500m", "1Gi")),
         ],
     );
     let placements = |view: &View| {
@@ -100,7 +100,7 @@ fn filters_and_preemption_can_be_disabled() {
     let tainted =
         json!({"spec": {"taints": [{"key": "role", "value": "x", "effect": "NoSchedule"}]}});
     let small = placed(pod("small", requesting("1500m", "1Gi")), "b");
-    let mut important = of("calm", "important", requesting("1", "1Gi"));
+    let mut important = pod_with_scheduler("calm", "important", requesting("1", "1Gi"));
     important["spec"]["priority"] = json!(9);
     let mut cluster = view(vec![node("b", json!({}))], vec![small, important]);
     configure(
@@ -116,12 +116,12 @@ fn filters_and_preemption_can_be_disabled() {
         failure_message(&cluster),
         "0/1 nodes are available: 1 Insufficient cpu."
     );
-    let gone = ObjectKey::new("default", "important");
-    cluster.update(kinds::POD, Change::Delete(gone)).unwrap();
+    let key = ObjectKey::new("default", "important");
+    cluster.update(kinds::POD, Change::Delete(key)).unwrap();
     let node = Change::Upsert(node("a", tainted));
     cluster.update(kinds::NODE, node).unwrap();
     for (scheduler, bound) in [("bold", 1), ("calm", 0)] {
-        let pod = of(scheduler, "p", requesting("1", "1Gi"));
+        let pod = pod_with_scheduler(scheduler, "p", requesting("1", "1Gi"));
         cluster.update(kinds::POD, Change::Upsert(pod)).unwrap();
         assert_eq!(bindings(&scheduler::plan(&cluster, 1)).len(), bound);
     }
@@ -134,9 +134,10 @@ fn profile_adds_node_affinity_and_default_spread() {
         node(name, json!({"metadata": {"labels": labels}}))
     };
     let nodes = ["a", "b", "c"].map(|name| zoned(name, if name == "c" { "web" } else { "batch" }));
-    let pods = ["one", "two"].map(|name| of("batch", name, requesting("100m", "1Gi")));
-    let there = placed(pod("there", requesting("100m", "1Gi")), "a");
-    let mut cluster = view(nodes.to_vec(), [vec![there], pods.to_vec()].concat());
+    let pods =
+        ["one", "two"].map(|name| pod_with_scheduler("batch", name, requesting("100m", "1Gi")));
+    let existing = placed(pod("there", requesting("100m", "1Gi")), "a");
+    let mut cluster = view(nodes.to_vec(), [vec![existing], pods.to_vec()].concat());
     let service = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"name": "web", "namespace": "default", "uid": "service"},

@@ -41,7 +41,7 @@ fn aggregated_role_has_exactly_the_selected_rules() {
             "all",
             json!([{"matchLabels": {"more": "yes"}}, {"matchLabels": {"to": "all"}}]),
         ),
-        // This role later selects one that is itself aggregated.
+        // This role selects the aggregated role `all` once the test changes the labels of `all`.
         aggregated_role(
             "beyond",
             json!([{"matchExpressions": [{"key": "to", "operator": "In", "values": ["none", "up"]}]}]),
@@ -66,9 +66,9 @@ fn aggregated_role_has_exactly_the_selected_rules() {
     world.settle();
     assert_eq!(resources(&world, "all"), ["pods", "leases"]);
     assert_eq!(resources(&world, "beyond"), ["pods", "leases", "events"]);
-    let gone = ObjectKey::cluster("b");
+    let key = ObjectKey::cluster("b");
     world
-        .delete(kinds::CLUSTER_ROLE, gone, None, "Background")
+        .delete(kinds::CLUSTER_ROLE, key, None, "Background")
         .unwrap();
     world.settle();
     assert_eq!(resources(&world, "beyond"), ["events"]);

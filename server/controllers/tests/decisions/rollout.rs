@@ -273,14 +273,13 @@ fn a_name_taken_by_another_template_is_counted_as_a_collision() {
     let mut first = world(8);
     first.add_deployment("web", 1, rolling(json!(1), json!(0)));
     first.settle();
-    let mut taken = first.all(kinds::REPLICA_SET)[0].clone();
+    let mut colliding = first.all(kinds::REPLICA_SET)[0].clone();
     let mut world = world(8);
-    taken["metadata"] =
-        json!({"name": taken["metadata"]["name"], "namespace": "default", "labels": {"x": "y"}});
-    taken["spec"]["replicas"] = json!(0);
-    taken["spec"]["selector"] = json!({"matchLabels": {"x": "y"}});
-    taken["spec"]["template"]["metadata"]["labels"] = json!({"x": "y"});
-    world.create(kinds::REPLICA_SET, taken).unwrap();
+    colliding["metadata"] = json!({"name": colliding["metadata"]["name"], "namespace": "default", "labels": {"x": "y"}});
+    colliding["spec"]["replicas"] = json!(0);
+    colliding["spec"]["selector"] = json!({"matchLabels": {"x": "y"}});
+    colliding["spec"]["template"]["metadata"]["labels"] = json!({"x": "y"});
+    world.create(kinds::REPLICA_SET, colliding).unwrap();
     world.add_deployment("web", 1, rolling(json!(1), json!(0)));
     world.settle();
     assert_eq!(world.ready_pods(), 1);

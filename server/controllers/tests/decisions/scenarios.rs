@@ -50,7 +50,7 @@ fn every_controller_has_scenarios() {
         .iter()
         .map(|file| std::fs::read_to_string(file).expect("failed to read a scenario file"))
         .collect();
-    let named: Vec<&str> = texts
+    let covered: Vec<&str> = texts
         .iter()
         .flat_map(|text| text.lines())
         .filter_map(|line| line.strip_prefix("controller "))
@@ -59,7 +59,7 @@ fn every_controller_has_scenarios() {
     let missing: Vec<&str> = all
         .iter()
         .map(|it| it.name())
-        .filter(|name| !named.contains(name))
+        .filter(|name| !covered.contains(name))
         .collect();
     assert!(missing.is_empty(), "no scenarios for {missing:?}");
 }

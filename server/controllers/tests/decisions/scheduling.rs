@@ -174,9 +174,9 @@ fn failures_caused_by_other_pods_have_distinct_messages() {
         "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports. \
          preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod."
     );
-    let alone = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
+    let anti_affinity = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
         {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "web"}}}]}}});
-    let first = placed(pod("first", alone.clone()), "a");
+    let first = placed(pod("first", anti_affinity.clone()), "a");
     let cluster = view(
         vec![node("a", json!({}))],
         vec![first.clone(), pod("p", json!({}))],
@@ -187,7 +187,10 @@ fn failures_caused_by_other_pods_have_distinct_messages() {
     );
     let cluster = view(
         vec![node("a", json!({}))],
-        vec![placed(pod("first", json!({})), "a"), pod("p", alone)],
+        vec![
+            placed(pod("first", json!({})), "a"),
+            pod("p", anti_affinity),
+        ],
     );
     assert!(failure_message(&cluster).contains("1 node(s) didn't match pod anti-affinity rules"));
 }
@@ -290,7 +293,7 @@ fn hard_spread_keeps_the_skew() {
 
 #[test]
 fn affinity_colocates_pods_with_the_first_one() {
-    let together = json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
+    let affinity = json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
         {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "web"}}}]}}});
     let nodes = || {
         vec![
@@ -300,7 +303,7 @@ fn affinity_colocates_pods_with_the_first_one() {
         ]
     };
     let pods = (0..4)
-        .map(|i| pod(&format!("p{i}"), together.clone()))
+        .map(|i| pod(&format!("p{i}"), affinity.clone()))
         .collect();
     let plan = scheduler::plan(&view(nodes(), pods), 3);
     let mut used: Vec<String> = bindings(&plan).into_iter().map(|(_, node)| node).collect();
@@ -350,25 +353,28 @@ fn preferences_affect_scores() {
 
 #[test]
 fn preferred_terms_of_existing_pods_affect_scores() {
-    let likes = |field: &str| {
+    let preferred_term = |field: &str| {
         let mut affinity = json!({});
         affinity[field] = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100,
             "podAffinityTerm": {"topologyKey": "kubernetes.io/hostname",
                 "labelSelector": {"matchLabels": {"app": "web"}}}}]});
         json!({"affinity": affinity})
     };
-    let mut friend = pod("friend", likes("podAffinity"));
-    friend["metadata"]["labels"] = json!({"app": "db"});
+    let mut attracting = pod("friend", preferred_term("podAffinity"));
+    attracting["metadata"]["labels"] = json!({"app": "db"});
     let nodes = || vec![node("a", json!({})), node("b", json!({}))];
-    let cluster = view(nodes(), vec![placed(friend, "b"), pod("p", json!({}))]);
+    let cluster = view(nodes(), vec![placed(attracting, "b"), pod("p", json!({}))]);
     for seed in 0..10 {
         assert_eq!(bindings(&scheduler::plan(&cluster, seed))[0].1, "b");
     }
-    let mut shy = pod("shy", likes("podAntiAffinity"));
-    shy["metadata"]["labels"] = json!({"app": "db"});
+    let mut repelling = pod("shy", preferred_term("podAntiAffinity"));
+    repelling["metadata"]["labels"] = json!({"app": "db"});
     let cluster = view(
         nodes(),
-        vec![placed(shy, "b"), pod("p", likes("podAffinity"))],
+        vec![
+            placed(repelling, "b"),
+            pod("p", preferred_term("podAffinity")),
+        ],
     );
     for seed in 0..10 {
         assert_eq!(bindings(&scheduler::plan(&cluster, seed))[0].1, "a");
@@ -376,7 +382,7 @@ fn preferred_terms_of_existing_pods_affect_scores() {
 }
 
 #[test]
-fn the_seed_breaks_ties_and_nothing_else() {
+fn seed_only_breaks_ties() {
     let nodes: Vec<Value> = (0..8).map(|i| node(&format!("n{i}"), json!({}))).collect();
     let cluster = view(nodes, vec![pod("p", json!({}))]);
     let choices: std::collections::BTreeSet<String> = (0..64)
@@ -395,11 +401,11 @@ fn equivalent_pods_spread_like_individual_ones() {
             (0..pods).map(|number| pod(&format!("p{number:02}"), requesting("100m", "64Mi")));
         let cluster = view(nodes.to_vec(), pods.collect());
         let plan = scheduler::plan(&cluster, 3);
-        let mut there: BTreeMap<String, usize> = BTreeMap::new();
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
         for (_, node) in bindings(&plan) {
-            *there.entry(node).or_default() += 1;
+            *counts.entry(node).or_default() += 1;
         }
-        assert_eq!(there.into_values().collect::<Vec<_>>(), [on_each; 5]);
+        assert_eq!(counts.into_values().collect::<Vec<_>>(), [on_each; 5]);
         let waits = plan.intents.last().unwrap();
         let unschedulable = matches!(waits.action, Action::UpdateStatus { .. });
         assert_eq!(

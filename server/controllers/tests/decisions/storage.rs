@@ -143,13 +143,13 @@ fn released_volume_is_deleted_after_node_removes_directory() {
         // The volume's node is temporarily unreachable.
         world.alive.remove(&node);
         let key = ObjectKey::new("default", "data");
-        let gone = world.delete(
+        let deletion = world.delete(
             kinds::PERSISTENT_VOLUME_CLAIM,
             key.clone(),
             None,
             "Background",
         );
-        gone.unwrap();
+        deletion.unwrap();
         world.crash();
         world.settle();
         assert!(
@@ -195,13 +195,13 @@ fn pod_condition_reports_pvc_problems() {
 
     // Local-path volumes cannot be shared between nodes, and the class `disks` has no provisioner.
     let shared = claim("shared", "local-path", &["ReadWriteMany"]);
-    let by_hand = claim("by-hand", "disks", &["ReadWriteOnce"]);
-    for (name, claim) in [("shared", shared), ("by-hand", by_hand)] {
+    let manual = claim("by-hand", "disks", &["ReadWriteOnce"]);
+    for (name, claim) in [("shared", shared), ("by-hand", manual)] {
         world.create(kinds::PERSISTENT_VOLUME_CLAIM, claim).unwrap();
         world.create(kinds::POD, pod(name, &[name], "1")).unwrap();
         world.settle();
-        let nothing = "2 node(s) didn't find available persistent volumes to bind";
-        assert_eq!(node_or_message(&world, name), unschedulable(2, nothing));
+        let no_volume = "2 node(s) didn't find available persistent volumes to bind";
+        assert_eq!(node_or_message(&world, name), unschedulable(2, no_volume));
     }
     assert!(world.has_event(
         "ProvisioningFailed",
@@ -268,7 +268,7 @@ fn read_write_once_pod_admits_one_pod() {
 }
 
 #[test]
-fn a_claim_without_a_class_gets_the_default_as_soon_as_there_is_one() {
+fn classless_pvc_gets_default_class_once_one_exists() {
     let mut world = world(7, &["a"]);
     let mut plain = claim("plain", "", &["ReadWriteOnce"]);
     plain["spec"]
@@ -314,7 +314,7 @@ fn assert_safely_attached(world: &World) {
     }
 }
 
-/// Drivers, nodes and the leader act in any order, and the leader fails in between.
+/// The CSI driver, the nodes and the controllers act in random order, with leader failures in between.
 #[test]
 fn volume_follows_pods_and_is_never_detached_in_use() {
     for seed in 0..40 {
@@ -356,8 +356,8 @@ fn volume_follows_pods_and_is_never_detached_in_use() {
 #[test]
 fn scheduling_respects_storage_capacity_and_volume_limits() {
     let mut world = world(3, &["a", "b"]);
-    let made = class("made", "disks.example.com", "WaitForFirstConsumer");
-    world.create(kinds::STORAGE_CLASS, made).unwrap();
+    let csi_class = class("made", "disks.example.com", "WaitForFirstConsumer");
+    world.create(kinds::STORAGE_CLASS, csi_class).unwrap();
     let driver = json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIDriver",
         "metadata": {"name": "disks.example.com"}, "spec": {"storageCapacity": true}});
     world.create(kinds::CSI_DRIVER, driver).unwrap();

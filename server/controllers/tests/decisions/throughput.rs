@@ -1,4 +1,4 @@
-//! Scheduler throughput on a large cluster. Each bound is ten times kube-scheduler's own threshold for the same
+//! Scheduler throughput on a large cluster. Each minimum rate is ten times kube-scheduler's own threshold for the same
 //! workload on 5,000 nodes, and the measured rate is printed. The tests measure this thread's CPU time, so other load
 //! on the machine does not affect them.
 
@@ -112,26 +112,26 @@ fn measure(workload: &str, pods: usize, spec: Value, bound_pods_per_second: f64)
 #[test]
 fn pods_are_placed_on_five_thousand_nodes() {
     measure("basic", 10_000, json!({}), 2700.0);
-    let own = json!({"matchLabels": {"all": "yes"}});
+    let selector = json!({"matchLabels": {"all": "yes"}});
     measure(
         "topology spread",
         5000,
         json!({"topologySpreadConstraints": [{"maxSkew": 5, "topologyKey": "topology.kubernetes.io/zone",
-            "whenUnsatisfiable": "DoNotSchedule", "labelSelector": own}]}),
+            "whenUnsatisfiable": "DoNotSchedule", "labelSelector": selector}]}),
         850.0,
     );
     measure(
         "anti-affinity",
         2000,
         json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
-            {"topologyKey": "kubernetes.io/hostname", "labelSelector": own}]}}}),
+            {"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}]}}}),
         600.0,
     );
     measure(
         "affinity",
         2000,
         json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
-            {"topologyKey": "topology.kubernetes.io/zone", "labelSelector": own}]}}}),
+            {"topologyKey": "topology.kubernetes.io/zone", "labelSelector": selector}]}}}),
         350.0,
     );
 }

@@ -11,7 +11,8 @@ use jiff::{SignedDuration, Timestamp};
 
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S.%3f";
 const TIME_BYTES: usize = "2026-01-31T12-00-00.000".len();
-/// Delay before retrying a name, because two rotations in one millisecond would collide.
+/// Delay before retrying when the rotated file's name already exists, which happens after two rotations in one
+/// millisecond.
 const NAME_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Limits for rotating the log and for keeping rotated files; 0 means no limit.

@@ -41,12 +41,12 @@ pub fn restore(options: &Restore) -> Result<Header> {
             header.level
         );
     }
-    let given = options.secrets_key.as_ref().map(|path| {
+    let key_text = options.secrets_key.as_ref().map(|path| {
         let text = std::fs::read_to_string(path);
         text.with_context(|| format!("failed to read {}", path.display()))
     });
-    let given = given.transpose()?;
-    let key = header.secrets.find(given.as_deref());
+    let key_text = key_text.transpose()?;
+    let key = header.secrets.find(key_text.as_deref());
     let key = key.with_context(|| file_name.to_string())?;
     if std::fs::read_dir(data).is_ok_and(|mut entries| entries.next().is_some()) {
         bail!(

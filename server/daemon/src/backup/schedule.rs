@@ -22,11 +22,12 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const TIME_BYTES: usize = "20260131T120000Z".len();
 /// Delay before retrying a failed backup.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
-/// Maximum number of file names tried for one backup. Each cluster with a server of the same name can take one name per
-/// second.
+/// Maximum number of file names tried for one backup. Names contain the time in seconds, and can collide with those of
+/// another cluster that has a server of the same name and shares the directory.
 const MAX_NAME_ATTEMPTS: i64 = 60;
 
-/// Settings for scheduled backups. Every server writes its own, so that each has one if the others are lost.
+/// Settings for scheduled backups. Every server writes its own backups, so that a backup survives the loss of the other
+/// servers.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     pub directory: PathBuf,
@@ -123,7 +124,8 @@ impl Series {
             std::fs::remove_file(&path).ok();
             return Err(error);
         }
-        // The backup is valid even if this fails, and repeating it early would only fill the disk.
+        // A failure to prune is only logged: the new backup is valid, and retrying the whole backup early would only
+        // fill the disk.
         if let Err(error) = self.prune(&path) {
             let directory = self.schedule.directory.display();
             tracing::warn!(%error, %directory, "failed to delete old backups");
@@ -149,11 +151,12 @@ impl Series {
             }
         }
         Err(io::Error::other(format!(
-            "the next {MAX_NAME_ATTEMPTS} file names are in use"
+            "failed to find a free backup file name: the next {MAX_NAME_ATTEMPTS} names are in use"
         )))
     }
 
-    /// Deletes the oldest backups beyond the limit, but never `written`, which sorts first after the clock was set back.
+    /// Deletes the oldest backups beyond the limit. `written` is never deleted, even if it sorts as the oldest because
+    /// the clock was set back.
     fn prune(&self, written: &Path) -> io::Result<()> {
         let mut older = self.list()?;
         older.retain(|path| path != written);
@@ -161,7 +164,8 @@ impl Series {
         older.iter().try_for_each(std::fs::remove_file)
     }
 
-    /// Returns the time until the next backup, counted from the newest, so that restarts cause no additional ones.
+    /// Returns the time until the next backup. It is counted from the newest backup file, so that a restart does not
+    /// cause an additional backup.
     fn time_until_next(&self) -> Duration {
         let newest = self.list().ok().and_then(|mut paths| paths.pop());
         let written = newest.and_then(|newest| std::fs::metadata(newest).ok()?.modified().ok());
@@ -175,7 +179,7 @@ impl Series {
         self.schedule.interval.saturating_sub(age)
     }
 
-    /// Returns the backups of this series, oldest first. A file whose header does not name this cluster is not one of them.
+    /// Returns the backups of this series, oldest first. Files whose header has another cluster ID are excluded.
     fn list(&self) -> io::Result<Vec<PathBuf>> {
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(&self.schedule.directory)? {
@@ -235,7 +239,7 @@ mod tests {
     #[test]
     fn retention_deletes_only_the_backups_of_this_server_and_cluster() {
         let directory = tempfile::tempdir().unwrap();
-        let own = series(directory.path(), "s1", "ours");
+        let local = series(directory.path(), "s1", "ours");
         let notes = directory.path().join("s1-19690101T000000Z.backup");
         std::fs::write(&notes, "not a backup").unwrap();
         let foreign = [
@@ -244,34 +248,34 @@ mod tests {
             add(&series(directory.path(), "s1-a", "ours"), 1),
             notes,
         ];
-        assert_eq!(own.time_until_next(), Duration::ZERO);
-        // The first has the same server name and time as the other cluster's.
-        let written = [1, 2, 3].map(|hour| add(&own, hour));
-        assert_eq!(own.list().unwrap(), written[1..]);
+        assert_eq!(local.time_until_next(), Duration::ZERO);
+        // The first of these backups has the same server name and time as the other cluster's backup.
+        let written = [1, 2, 3].map(|hour| add(&local, hour));
+        assert_eq!(local.list().unwrap(), written[1..]);
         assert!(foreign.iter().all(|path| path.exists()));
         assert_eq!(Header::read(&foreign[0]).unwrap().scheduled_by, "theirs");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 6);
-        assert!(own.time_until_next() > Duration::ZERO);
+        assert!(local.time_until_next() > Duration::ZERO);
     }
 
     #[test]
     fn the_new_backup_survives_a_clock_that_was_set_back() {
         let directory = tempfile::tempdir().unwrap();
-        let own = series(directory.path(), "s1", "ours");
-        let [_, newest, written] = [8, 9, 1].map(|hour| add(&own, hour));
-        assert_eq!(own.list().unwrap(), [written, newest]);
+        let local = series(directory.path(), "s1", "ours");
+        let [_, newest, written] = [8, 9, 1].map(|hour| add(&local, hour));
+        assert_eq!(local.list().unwrap(), [written, newest]);
     }
 
     #[test]
     fn a_failed_backup_is_an_error_and_deletes_nothing() {
         let directory = tempfile::tempdir().unwrap();
-        let own = series(directory.path(), "s1", "ours");
-        let written = [1, 2].map(|hour| add(&own, hour));
+        let local = series(directory.path(), "s1", "ours");
+        let written = [1, 2].map(|hour| add(&local, hour));
         let full = |_: &mut dyn Write| Err(ErrorKind::StorageFull.into());
-        assert!(own.add(at(3), full).is_err());
+        assert!(local.add(at(3), full).is_err());
         let truncated = |out: &mut dyn Write| out.write_all(b"trireme backup 1\n");
-        assert!(own.add(at(4), truncated).is_err());
-        assert_eq!(own.list().unwrap(), written);
+        assert!(local.add(at(4), truncated).is_err());
+        assert_eq!(local.list().unwrap(), written);
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2);
     }
 }

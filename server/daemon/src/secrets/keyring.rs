@@ -89,7 +89,7 @@ impl Keyring {
     /// Creates a keyring and installs it in the replica, whose reads and writes then pass through it.
     ///
     /// # Errors
-    /// If `root` cannot decrypt the replica's stored keys.
+    /// Returns an error if `root` cannot decrypt the replica's stored keys.
     pub fn attach(replica: &Arc<Replica>, root: &KeyMaterial) -> Result<Arc<Keyring>> {
         let keyring = Arc::new(Keyring {
             replica: Arc::downgrade(replica),
@@ -214,7 +214,9 @@ impl Keyring {
         }
         let mut found = stored_keys(&replica, CURRENT_KEY, "").map_err(unreadable)?;
         let Some((last, revision)) = found.pop() else {
-            return Err(Status::unavailable("this server is behind; try again"));
+            return Err(Status::unavailable(
+                "this server has not applied the current encryption key yet; try again",
+            ));
         };
         let mut txn = replace_current_key(
             revision,

@@ -46,12 +46,12 @@ impl Root {
         }
     }
 
-    /// Returns the root key: `given` if it was supplied, otherwise the one in the backup. Returns `None` if the backup
-    /// has no encrypted Secrets.
-    pub fn find(&self, given: Option<&str>) -> Result<Option<KeyMaterial>> {
-        let key = match given {
+    /// Returns the root key: `supplied` if it is set, otherwise the key in the backup. Returns `None` if the backup has
+    /// no encrypted Secrets.
+    pub fn find(&self, supplied: Option<&str>) -> Result<Option<KeyMaterial>> {
+        let key = match supplied {
             _ if self.name.is_empty() => return Ok(None),
-            Some(given) => given,
+            Some(supplied) => supplied,
             None if self.key.is_empty() => bail!(
                 "the backup was saved without the encryption key for its Secrets (named {}): pass a file with that \
                  key as --secrets-key",
@@ -78,7 +78,7 @@ pub fn text(root: &KeyMaterial) -> String {
 /// Decodes a key that [`text`] encoded.
 ///
 /// # Errors
-/// If the text is not a valid key.
+/// Returns an error if the text is not a valid key.
 pub fn parse(text: &str) -> Result<KeyMaterial> {
     let bytes = STANDARD.decode(text.trim()).ok();
     let root = bytes.and_then(|bytes| bytes.try_into().ok());
@@ -110,16 +110,17 @@ mod tests {
     #[test]
     fn backup_without_key_requires_the_matching_key() {
         let (root, other) = (new_material().unwrap(), new_material().unwrap());
-        let whole = Root::of(&root);
-        assert_eq!(whole.find(None).unwrap(), Some(root));
-        let bare = Root {
+        let with_key = Root::of(&root);
+        assert_eq!(with_key.find(None).unwrap(), Some(root));
+        let without_key = Root {
             key: String::new(),
-            ..whole
+            ..with_key
         };
-        let error_of = |given: Option<&str>| format!("{:#}", bare.find(given).unwrap_err());
+        let error_of =
+            |supplied: Option<&str>| format!("{:#}", without_key.find(supplied).unwrap_err());
         assert!(error_of(None).contains("--secrets-key"));
         assert!(error_of(Some(&text(&other))).contains(&name(&other)));
-        assert_eq!(bare.find(Some(&text(&root))).unwrap(), Some(root));
+        assert_eq!(without_key.find(Some(&text(&root))).unwrap(), Some(root));
         assert_eq!(Root::default().find(None).unwrap(), None);
     }
 

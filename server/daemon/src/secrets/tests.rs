@@ -91,14 +91,14 @@ fn files_contain(folder: &Path, text: &str) -> bool {
     })
 }
 
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+async fn wait_until(message: &str, mut condition: impl FnMut() -> bool) {
     let waiting = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let ended = tokio::time::timeout(TEST_TIMEOUT, waiting).await;
-    ended.unwrap_or_else(|_| panic!("{what}"));
+    let stopped = tokio::time::timeout(TEST_TIMEOUT, waiting).await;
+    stopped.unwrap_or_else(|_| panic!("{message}"));
 }
 
 fn root() -> KeyMaterial {
@@ -111,7 +111,7 @@ async fn no_file_contains_a_plaintext_secret() {
     let (hidden, later, plain) = (needle(), needle(), needle());
     let root = root();
     let replica = replica(folder.path()).await;
-    until("timed out waiting for the upgrade to be finalized", || {
+    wait_until("timed out waiting for the upgrade to be finalized", || {
         replica.cluster_version() > 1
     })
     .await;
@@ -131,24 +131,29 @@ async fn no_file_contains_a_plaintext_secret() {
     let prefix = SECRET.prefix(None);
     let end = format!("{}0", prefix.trim_end_matches('/'));
     let mut watch = replica.watch(prefix.into(), end.into(), start).unwrap();
-    let mut seen = Vec::new();
-    while seen.len() < 2 {
+    let mut events = Vec::new();
+    while events.len() < 2 {
         let batch = watch.next().await.unwrap().unwrap();
-        seen.extend(batch.events);
+        events.extend(batch.events);
     }
     let has = |kv: &KeyValue, text: &str| String::from_utf8_lossy(&kv.value).contains(text);
-    assert!(seen.iter().all(|event| event.kind == EventKind::Put));
-    assert!(has(&seen[0].kv, &hidden) && has(&seen[1].kv, &later));
-    assert!(seen[1].previous.as_ref().is_some_and(|it| has(it, &hidden)));
+    assert!(events.iter().all(|event| event.kind == EventKind::Put));
+    assert!(has(&events[0].kv, &hidden) && has(&events[1].kv, &later));
+    assert!(
+        events[1]
+            .previous
+            .as_ref()
+            .is_some_and(|it| has(it, &hidden))
+    );
     let past = RangeRequest {
-        revision: Some(seen[0].kv.mod_revision),
+        revision: Some(events[0].kv.mod_revision),
         ..one(&secret("a"))
     };
     assert!(has(&replica.range(&past).unwrap().kvs[0], &hidden));
 
     replica.snapshot_now().await.unwrap();
     let snapshot = || replica.status().snapshot_index > 0;
-    until("timed out waiting for a snapshot", snapshot).await;
+    wait_until("timed out waiting for a snapshot", snapshot).await;
     replica.shutdown().await;
     assert!(
         files_contain(folder.path(), &plain),
@@ -171,14 +176,14 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
     }
     let replica = replica(folder.path()).await;
     let keyring = Keyring::attach(&replica, &root).unwrap();
-    let ended = CancellationToken::new();
-    let keeping = tokio::spawn(
+    let stopped = CancellationToken::new();
+    let reencryption = tokio::spawn(
         keyring
             .clone()
-            .run_reencryption(replica.clone(), ended.clone()),
+            .run_reencryption(replica.clone(), stopped.clone()),
     );
     let status = || keyring.encryption_status().unwrap();
-    until("timed out waiting for all Secrets to be encrypted", || {
+    wait_until("timed out waiting for all Secrets to be encrypted", || {
         let now = status();
         now.key == 1 && now.outdated == 0
     })
@@ -187,7 +192,7 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
 
     keyring.rotate().await.unwrap();
     assert_eq!(status().old_keys, [1]);
-    until(
+    wait_until(
         "timed out waiting for all Secrets to be re-encrypted",
         || status().outdated == 0,
     )
@@ -207,10 +212,10 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let gone = tokio::time::timeout(TEST_TIMEOUT, waiting).await;
-    gone.expect("the old key should be deleted");
-    ended.cancel();
-    keeping.await.unwrap();
+    let deleted = tokio::time::timeout(TEST_TIMEOUT, waiting).await;
+    deleted.expect("the old key should be deleted");
+    stopped.cancel();
+    reencryption.await.unwrap();
 
     // A wrong root key is rejected immediately.
     replica.shutdown().await;

@@ -200,7 +200,7 @@ fn flood_does_not_starve_other_flows() {
         let mut now_us = 0;
         // Executing requests, ordered by finish time.
         let mut running: BTreeSet<(u64, usize)> = BTreeSet::new();
-        let mut own: Option<usize> = None;
+        let mut quiet_ticket: Option<usize> = None;
         let (mut completed, mut others) = (0, 0);
         while completed < 50 {
             let mut started = Vec::new();
@@ -211,14 +211,14 @@ fn flood_does_not_starve_other_flows() {
                     Admission::Rejected { .. } => break,
                 }
             }
-            if own.is_none() {
+            if quiet_ticket.is_none() {
                 others = 0;
                 match send(&mut dispatcher, "a", &quiet, 1, now_us) {
                     Admission::Execute(ticket) => {
-                        own = Some(ticket.number());
+                        quiet_ticket = Some(ticket.number());
                         started.push(ticket);
                     }
-                    Admission::Queued(ticket) => own = Some(ticket.number()),
+                    Admission::Queued(ticket) => quiet_ticket = Some(ticket.number()),
                     Admission::Rejected { .. } => {
                         panic!("seed {seed}: the quiet client was rejected")
                     }
@@ -226,8 +226,8 @@ fn flood_does_not_starve_other_flows() {
             }
             if let Some((end_us, number)) = running.pop_first() {
                 now_us = now_us.max(end_us);
-                if own == Some(number) {
-                    own = None;
+                if quiet_ticket == Some(number) {
+                    quiet_ticket = None;
                     completed += 1;
                 }
                 started.extend(dispatcher.finish(Ticket(number), now_us));
@@ -237,7 +237,7 @@ fn flood_does_not_starve_other_flows() {
                 running.insert((end_us, ticket.number()));
                 others += 1;
             }
-            let waits = own.is_some_and(|number| !dispatcher.is_executing(Ticket(number)));
+            let waits = quiet_ticket.is_some_and(|number| !dispatcher.is_executing(Ticket(number)));
             // With a single shared queue, the quiet client would wait behind 300 requests.
             assert!(
                 !waits || others < 100,

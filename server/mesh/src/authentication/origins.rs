@@ -37,16 +37,16 @@ impl<'a> WorkloadPort<'a> {
     pub fn services(self, view: &View) -> Vec<(&Service, &Port)> {
         let services = view
             .registry
-            .selecting(self.namespace, self.labels)
+            .services_selecting(self.namespace, self.labels)
             .into_iter();
         let all = services.flat_map(|it| it.ports.iter().map(move |port| (it.as_ref(), port)));
-        let here = all.filter(|(_, port)| match &port.target {
+        let matching = all.filter(|(_, port)| match &port.target {
             TargetPort::Number(number) => *number == self.port,
             TargetPort::Name(name) => {
                 self.pod.and_then(|it| it.ports.get(name)) == Some(&self.port)
             }
         });
-        here.collect()
+        matching.collect()
     }
 
     /// Returns the effective Policy: the oldest one that targets a Service on this port, or else the namespace's, or
@@ -57,20 +57,21 @@ impl<'a> WorkloadPort<'a> {
             return None;
         }
         let services = self.services(view);
-        let is_here = |target: &Target| {
+        let targets_port = |target: &Target| {
             services
                 .iter()
                 .any(|(service, port)| target_matches(target, service, port))
         };
-        let own =
-            in_namespace(all, self.namespace).filter(|it| it.spec.targets.iter().any(is_here));
-        let of = |namespace: &str| {
+        let targeted =
+            in_namespace(all, self.namespace).filter(|it| it.spec.targets.iter().any(targets_port));
+        let namespace_default = |namespace: &str| {
             all.get(&ObjectKey::new(namespace, SINGLETON_NAME))
                 .map(|it| it.as_ref())
         };
-        own.min_by_key(|&it| it.creation_order())
-            .or_else(|| of(self.namespace))
-            .or_else(|| of(""))
+        targeted
+            .min_by_key(|&it| it.creation_order())
+            .or_else(|| namespace_default(self.namespace))
+            .or_else(|| namespace_default(""))
     }
 }
 
@@ -145,7 +146,8 @@ fn exclude_query(regex: &str) -> String {
             ('$', false) => rewritten += r"(?:\?.*)?$",
             ('[', false) => {
                 in_class = true;
-                // Exclude `?` as a range, so that a following dash remains a literal.
+                // In a negated character class, exclude `?` as the range `?-?`, so that a dash that follows it remains
+                // a literal.
                 rewritten += chars.next_if_eq(&'^').map_or("[", |_| "[^?-?");
             }
             _ => {

@@ -24,10 +24,10 @@ pub fn policy_prefix(provider: &str) -> String {
 
 fn shadow_match(filter: &str, provider: &str) -> Option<matcher::MetadataMatcher> {
     let key = format!("{SHADOW_STAT_PREFIX}shadow_effective_policy_id");
-    let begins = matcher::value_matcher::MatchPattern::StringMatch(wildcard_match(
+    let prefix_match = matcher::value_matcher::MatchPattern::StringMatch(wildcard_match(
         &(policy_prefix(provider) + "*"),
     ));
-    Some(claims::metadata_matcher(filter, &[&key], begins))
+    Some(claims::metadata_matcher(filter, &[&key], prefix_match))
 }
 
 /// Returns the provider's timeout, or Istio's default of ten minutes.
@@ -47,15 +47,16 @@ fn headers(names: &[String]) -> Option<matcher::ListStringMatcher> {
 pub fn http_ext_authz(view: &View, name: &str) -> Option<hcm::HttpFilter> {
     use http::ext_authz::Services;
     let provider = view.mesh.provider(name)?;
-    let (options, callee) = (provider.authorizer()?, ProviderService::of(view, provider)?);
+    let (options, provider_service) =
+        (provider.authorizer()?, ProviderService::of(view, provider)?);
     let status = i32::try_from(options.status_on_error)
         .ok()
         .filter(|it| *it != 0);
     let body = options.include_request_body_in_check.as_ref();
     let filter = http::ExtAuthz {
         services: Some(match provider.envoy_ext_authz_grpc {
-            Some(_) => Services::GrpcService(callee.grpc(timeout(options))),
-            None => Services::HttpService(http_service(options, &callee)),
+            Some(_) => Services::GrpcService(provider_service.grpc(timeout(options))),
+            None => Services::HttpService(http_service(options, &provider_service)),
         }),
         transport_api_version: core::ApiVersion::V3 as i32,
         failure_mode_allow: options.fail_open,
@@ -72,10 +73,10 @@ pub fn http_ext_authz(view: &View, name: &str) -> Option<hcm::HttpFilter> {
     Some(http_filter("envoy.filters.http.ext_authz", &filter))
 }
 
-fn http_service(options: &Authorizer, callee: &ProviderService<'_>) -> http::HttpService {
+fn http_service(options: &Authorizer, provider_service: &ProviderService<'_>) -> http::HttpService {
     let added = options.include_additional_headers_in_check.iter();
     http::HttpService {
-        server_uri: Some(callee.http("", timeout(options))),
+        server_uri: Some(provider_service.http("", timeout(options))),
         path_prefix: options.path_prefix.clone(),
         authorization_request: Some(http::AuthorizationRequest {
             headers_to_add: added.map(|(name, value)| header(name, value)).collect(),

@@ -30,8 +30,8 @@ pub fn matches_any(patterns: &[String], text: &str) -> bool {
 /// Returns true if the ClusterRbacConfig enables RBAC for a Service.
 pub fn is_enabled(view: &View, service: &Service) -> bool {
     let is_in = |target: &Option<RbacTarget>| {
-        let mut named = target.iter();
-        named.any(|it| {
+        let mut fields = target.iter();
+        fields.any(|it| {
             it.services.contains(&service.host) || it.namespaces.contains(&service.namespace)
         })
     };
@@ -138,11 +138,11 @@ fn conditions(subject: &Subject, by_peer: bool) -> Vec<AuthorizationCondition> {
         "allAuthenticatedUsers" => "*",
         user => user,
     };
-    let named = [
+    let fields = [
         ("source.principal", user),
         ("request.auth.claims[groups]", subject.group.as_str()),
     ];
-    let named = named.into_iter().filter(|(_, value)| !value.is_empty());
+    let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
     let properties = subject
         .properties
         .iter()
@@ -150,7 +150,7 @@ fn conditions(subject: &Subject, by_peer: bool) -> Vec<AuthorizationCondition> {
             "request.auth.principal" if by_peer => ("source.principal", value.as_str()),
             key => (key, value.as_str()),
         });
-    let all = named
+    let all = fields
         .chain(properties)
         .map(|(key, value)| AuthorizationCondition {
             key: key.to_owned(),

@@ -20,14 +20,14 @@ pub struct RequiresHttp;
 
 /// Boolean combinators shared by RBAC permissions and principals.
 trait Term: Sized {
-    fn anything() -> Self;
+    fn match_any() -> Self;
     fn all(terms: Vec<Self>) -> Self;
     fn one_of(terms: Vec<Self>) -> Self;
     fn not(term: Self) -> Self;
 }
 
 impl Term for rbac::Permission {
-    fn anything() -> Self {
+    fn match_any() -> Self {
         permission(Rule::Any(true))
     }
 
@@ -45,7 +45,7 @@ impl Term for rbac::Permission {
 }
 
 impl Term for rbac::Principal {
-    fn anything() -> Self {
+    fn match_any() -> Self {
         principal_from(Identifier::Any(true))
     }
 
@@ -74,27 +74,27 @@ fn principal_from(identifier: Identifier) -> rbac::Principal {
 
 fn all<T: Term>(mut terms: Vec<T>) -> T {
     match terms.len() {
-        0 => T::anything(),
+        0 => T::match_any(),
         1 => terms.remove(0),
         _ => T::all(terms),
     }
 }
 
 /// Returns a term that never matches, used for values that cannot be interpreted.
-fn nothing<T: Term>() -> T {
-    T::not(T::anything())
+fn never_match<T: Term>() -> T {
+    T::not(T::match_any())
 }
 
 fn header(name: &str, value: &str) -> route::HeaderMatcher {
     use route::header_matcher::HeaderMatchSpecifier;
-    let mut wanted = wildcard_match(value);
+    let mut spec = wildcard_match(value);
     // Host names are case-insensitive.
-    wanted.ignore_case = name == ":authority";
+    spec.ignore_case = name == ":authority";
     route::HeaderMatcher {
         name: name.to_owned(),
         header_match_specifier: Some(match value {
             "*" => HeaderMatchSpecifier::PresentMatch(true),
-            _ => HeaderMatchSpecifier::StringMatch(wanted),
+            _ => HeaderMatchSpecifier::StringMatch(spec),
         }),
         ..route::HeaderMatcher::default()
     }
@@ -117,13 +117,13 @@ fn path(value: &str) -> Rule {
 
 fn port(value: &str) -> rbac::Permission {
     value.parse().map_or_else(
-        |_| nothing(),
+        |_| never_match(),
         |port| permission(Rule::DestinationPort(port)),
     )
 }
 
 fn address(value: &str, make: fn(core::CidrRange) -> Identifier) -> rbac::Principal {
-    cidr(value).map_or_else(nothing, |range| principal_from(make(range)))
+    cidr(value).map_or_else(never_match, |range| principal_from(make(range)))
 }
 
 fn authenticated(name: matcher::StringMatcher) -> rbac::Principal {
@@ -133,8 +133,8 @@ fn authenticated(name: matcher::StringMatcher) -> rbac::Principal {
 }
 
 fn in_namespace(value: &str) -> rbac::Principal {
-    let wanted = format!(".*/ns/{}/.*", wildcard_regex(value));
-    authenticated(text_match(MatchPattern::SafeRegex(regex(&wanted))))
+    let spec = format!(".*/ns/{}/.*", wildcard_regex(value));
+    authenticated(text_match(MatchPattern::SafeRegex(regex(&spec))))
 }
 
 fn principal(value: &str) -> rbac::Principal {
@@ -176,7 +176,7 @@ fn request_principal(value: &str) -> rbac::Principal {
         ])
     };
     match splits.is_empty() {
-        true => nothing(),
+        true => never_match(),
         false => Term::one_of(splits.into_iter().map(both).collect()),
     }
 }
@@ -184,8 +184,8 @@ fn request_principal(value: &str) -> rbac::Principal {
 /// Returns a policy that matches any principal and any request.
 pub fn match_all() -> rbac::Policy {
     rbac::Policy {
-        permissions: vec![Term::anything()],
-        principals: vec![Term::anything()],
+        permissions: vec![Term::match_any()],
+        principals: vec![Term::match_any()],
         ..rbac::Policy::default()
     }
 }
@@ -262,10 +262,10 @@ impl PolicyBuilder<'_> {
         (values, not_values): (&[String], &[String]),
         make: impl Fn(&str) -> T,
     ) -> Result<(), RequiresHttp> {
-        let given = !values.is_empty() || !not_values.is_empty();
+        let is_set = !values.is_empty() || !not_values.is_empty();
         match (self.http, self.denies) {
             (true, _) => self.add(terms, (values, not_values), make),
-            (false, false) if given => return Err(RequiresHttp),
+            (false, false) if is_set => return Err(RequiresHttp),
             _ => {}
         }
         Ok(())
@@ -273,42 +273,38 @@ impl PolicyBuilder<'_> {
 
     fn operation(
         &self,
-        wanted: &AuthorizationOperation,
+        spec: &AuthorizationOperation,
         terms: &mut Vec<rbac::Permission>,
     ) -> Result<(), RequiresHttp> {
         let of_header =
             |name: &'static str| move |value: &str| permission(Rule::Header(header(name, value)));
-        let hosts = (&*wanted.hosts, &*wanted.not_hosts);
+        let hosts = (&*spec.hosts, &*spec.not_hosts);
         self.add_http_only(terms, hosts, of_header(":authority"))?;
-        let methods = (&*wanted.methods, &*wanted.not_methods);
+        let methods = (&*spec.methods, &*spec.not_methods);
         self.add_http_only(terms, methods, of_header(":method"))?;
-        let paths = (&*wanted.paths, &*wanted.not_paths);
+        let paths = (&*spec.paths, &*spec.not_paths);
         self.add_http_only(terms, paths, |value| permission(path(value)))?;
-        self.add(terms, (&wanted.ports, &wanted.not_ports), port);
+        self.add(terms, (&spec.ports, &spec.not_ports), port);
         Ok(())
     }
 
     fn source(
         &self,
-        wanted: &AuthorizationSource,
+        spec: &AuthorizationSource,
         terms: &mut Vec<rbac::Principal>,
     ) -> Result<(), RequiresHttp> {
-        self.add(
-            terms,
-            (&wanted.principals, &wanted.not_principals),
-            principal,
-        );
-        let users = (&*wanted.request_principals, &*wanted.not_request_principals);
+        self.add(terms, (&spec.principals, &spec.not_principals), principal);
+        let users = (&*spec.request_principals, &*spec.not_request_principals);
         self.add_http_only(terms, users, request_principal)?;
-        let namespaces = (&*wanted.namespaces, &*wanted.not_namespaces);
+        let namespaces = (&*spec.namespaces, &*spec.not_namespaces);
         self.add(terms, namespaces, in_namespace);
-        let accounts = (&*wanted.service_accounts, &*wanted.not_service_accounts);
+        let accounts = (&*spec.service_accounts, &*spec.not_service_accounts);
         self.add(terms, accounts, |value| self.account(value));
-        let blocks = (&*wanted.ip_blocks, &*wanted.not_ip_blocks);
+        let blocks = (&*spec.ip_blocks, &*spec.not_ip_blocks);
         self.add(terms, blocks, |value| {
             address(value, Identifier::DirectRemoteIp)
         });
-        let blocks = (&*wanted.remote_ip_blocks, &*wanted.not_remote_ip_blocks);
+        let blocks = (&*spec.remote_ip_blocks, &*spec.not_remote_ip_blocks);
         self.add_http_only(terms, blocks, |value| address(value, Identifier::RemoteIp))
     }
 
@@ -349,7 +345,7 @@ impl PolicyBuilder<'_> {
                 self.add(principal_terms, values, |value| self.account(value))
             }
             "destination.ip" => self.add(permission_terms, values, |value| {
-                cidr(value).map_or_else(nothing, |range| permission(Rule::DestinationIp(range)))
+                cidr(value).map_or_else(never_match, |range| permission(Rule::DestinationIp(range)))
             }),
             "destination.port" => self.add(permission_terms, values, port),
             "connection.sni" => self.add(permission_terms, values, |value| {
@@ -367,7 +363,7 @@ impl PolicyBuilder<'_> {
                         principal_from(Identifier::Header(header(name, value)))
                     })?,
                     // Admission rejects unknown keys. If one still appears, it matches nothing.
-                    None => principal_terms.push(nothing()),
+                    None => principal_terms.push(never_match()),
                 }
             }
         }

@@ -20,17 +20,17 @@ pub fn inbound(view: &View, ports: &[InboundPort], families: IpFamilies) -> Vec<
         .iter()
         .map(|port| port_cluster(view, port, families))
         .collect();
-    let mut rest = ClusterBuilder::new(
+    let mut passthrough = ClusterBuilder::new(
         INBOUND_PASSTHROUGH.to_owned(),
         DiscoveryType::OriginalDst,
         &view.mesh,
     );
-    rest.use_downstream_protocol();
-    policy::apply(&mut rest, &view.mesh, &TrafficPolicy::default());
-    bind_inbound_source(&mut rest, families);
-    clusters.push(rest.finish());
-    let named = clusters.iter().map(|it| Resource::new(it.name.clone(), it));
-    named.collect()
+    passthrough.use_downstream_protocol();
+    policy::apply(&mut passthrough, &view.mesh, &TrafficPolicy::default());
+    bind_inbound_source(&mut passthrough, families);
+    clusters.push(passthrough.finish());
+    let resources = clusters.iter().map(|it| Resource::new(it.name.clone(), it));
+    resources.collect()
 }
 
 fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cluster {
@@ -59,8 +59,8 @@ fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cl
             ..endpoint::ClusterLoadAssignment::default()
         });
     }
-    // Also bind when the endpoint is the pod's own IP. Otherwise the connection would be intercepted again and loop
-    // forever.
+    // Bind the source address even if the endpoint is the pod's own IP. Otherwise the connection would be intercepted
+    // again and loop forever.
     let endpoint = port.endpoint.as_ref();
     let is_local = |host: &str| {
         host.starts_with("unix://")

@@ -40,8 +40,8 @@ pub fn outbound(view: &View, scope: &Scope, client: Client<'_>) -> Vec<Resource>
     if scope.key.role == Role::Sidecar {
         clusters.push(passthrough(view));
     }
-    let named = clusters.iter().map(|it| Resource::new(it.name.clone(), it));
-    named.collect()
+    let resources = clusters.iter().map(|it| Resource::new(it.name.clone(), it));
+    resources.collect()
 }
 
 /// Returns the port and subset of each cluster of a service, which also identify its EDS resources.

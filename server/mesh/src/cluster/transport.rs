@@ -230,13 +230,13 @@ pub fn san(name: &str) -> tls::SubjectAltNameMatcher {
 /// Returns the SDS config for a Kubernetes Secret.
 pub fn secret(name: &str) -> tls::SdsSecretConfig {
     match name.starts_with(SECRET_PREFIX) {
-        true => named(name.to_owned()),
-        false => named(format!("{SECRET_PREFIX}{name}")),
+        true => sds_config(name.to_owned()),
+        false => sds_config(format!("{SECRET_PREFIX}{name}")),
     }
 }
 
 /// Returns the SDS config for a secret delivered over ADS under exactly this name.
-pub fn named(name: String) -> tls::SdsSecretConfig {
+pub fn sds_config(name: String) -> tls::SdsSecretConfig {
     tls::SdsSecretConfig {
         name,
         sds_config: Some(ads()),

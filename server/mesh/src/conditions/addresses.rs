@@ -14,7 +14,7 @@ const CONTROLLER: &str = "ingress";
 /// Returns a status patch for each Ingress whose addresses are out of date.
 pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
     // If an Ingress is not served, remove the gateway's addresses but keep any that another controller wrote.
-    let outdated = all(view).into_iter().filter(move |it| match it.withheld {
+    let outdated = all(view).into_iter().filter(move |it| match it.not_served {
         None => current_addresses(it) != view.ingress_addresses,
         Some(_) => {
             !it.is_orphaned()
@@ -24,11 +24,11 @@ pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
     });
     outdated.map(move |ingress| {
         let metadata = &ingress.object.metadata;
-        let points = view
+        let addresses = view
             .ingress_addresses
             .iter()
-            .filter(|_| ingress.withheld.is_none());
-        let points = points.map(to_json).collect::<Value>();
+            .filter(|_| ingress.not_served.is_none());
+        let addresses = addresses.map(to_json).collect::<Value>();
         Intent {
             controller: CONTROLLER,
             reason: format!(
@@ -42,7 +42,7 @@ pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
                 subresource: Subresource::Status,
                 patch: json!({
                     "metadata": {"uid": metadata.uid, "resourceVersion": metadata.resource_version},
-                    "status": {"loadBalancer": {"ingress": points}},
+                    "status": {"loadBalancer": {"ingress": addresses}},
                 }),
             },
             wave: 0,
@@ -55,12 +55,12 @@ pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
 
 fn current_addresses<'a>(ingress: &Ingress<'a>) -> &'a [networking::IngressLoadBalancerIngress] {
     let status = ingress.object.status.as_ref();
-    let points = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_deref());
-    points.unwrap_or_default()
+    let addresses = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_deref());
+    addresses.unwrap_or_default()
 }
 
 fn to_json(point: &networking::IngressLoadBalancerIngress) -> Value {
     let fields = [("ip", &point.ip), ("hostname", &point.hostname)].into_iter();
-    let given = fields.filter_map(|(name, value)| Some((name, value.clone()?)));
-    given.collect()
+    let present = fields.filter_map(|(name, value)| Some((name, value.clone()?)));
+    present.collect()
 }

@@ -21,11 +21,11 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     for (key, object) in &mesh.view().envoy_filters {
         let mut object_findings = Findings::of("EnvoyFilter", key);
         if let Some(selector) = &object.spec.workload_selector {
-            let everywhere = key.namespace == mesh.view().mesh.root_namespace;
+            let mesh_wide = key.namespace == mesh.view().mesh.root_namespace;
             check_selector(
                 mesh,
                 &selector.labels,
-                (!everywhere).then_some(&key.namespace),
+                (!mesh_wide).then_some(&key.namespace),
                 &mut object_findings,
             );
         }
@@ -68,10 +68,10 @@ pub(super) fn check_selector(
     found: &mut Findings<'_>,
 ) {
     let mut pods = mesh.view().pods.iter();
-    let some = pods.any(|(key, pod)| {
+    let has_match = pods.any(|(key, pod)| {
         namespace.is_none_or(|it| *it == key.namespace) && selects(labels, &pod.labels)
     });
-    if !some {
+    if !has_match {
         let labels: Vec<String> = labels
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
@@ -182,14 +182,14 @@ fn credentials(
             .collect();
         namespaces.dedup();
         for namespace in namespaces {
-            let of = |name: &str| view.credentials.get(&ObjectKey::new(namespace, name));
-            let has_certificate = of(name).is_some_and(|it| !it.certificate.is_empty());
+            let credential = |name: &str| view.credentials.get(&ObjectKey::new(namespace, name));
+            let has_certificate = credential(name).is_some_and(|it| !it.certificate.is_empty());
             if !has_certificate {
                 found.missing("credentialName", &format!("{namespace}/{name}"));
                 continue;
             }
-            let has_ca = of(name).is_some_and(|it| !it.ca_bundle.is_empty())
-                || of(&format!("{name}{CA_SECRET_SUFFIX}"))
+            let has_ca = credential(name).is_some_and(|it| !it.ca_bundle.is_empty())
+                || credential(&format!("{name}{CA_SECRET_SUFFIX}"))
                     .is_some_and(|it| !it.ca_bundle.is_empty());
             if tls.mode == ServerTlsMode::Mutual && !has_ca {
                 found.missing(
@@ -203,11 +203,14 @@ fn credentials(
 
 fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
     let view = mesh.view();
-    let mut without: BTreeMap<&str, Vec<&ObjectKey>> = BTreeMap::new();
+    let mut without_selector: BTreeMap<&str, Vec<&ObjectKey>> = BTreeMap::new();
     for (key, object) in &view.sidecars {
         let mut object_findings = Findings::of("Sidecar", key);
         match &object.spec.workload_selector {
-            None => without.entry(&key.namespace).or_default().push(key),
+            None => without_selector
+                .entry(&key.namespace)
+                .or_default()
+                .push(key),
             Some(selector) => {
                 check_selector(
                     mesh,
@@ -220,13 +223,13 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                     .iter()
                     .filter(|(other, _)| other.namespace == key.namespace && *other != key);
                 for (other, other_sidecar) in others {
-                    let Some(theirs) = &other_sidecar.spec.workload_selector else {
+                    let Some(other_value) = &other_sidecar.spec.workload_selector else {
                         continue;
                     };
                     let both = view.pods.values().find(|pod| {
                         pod.namespace == key.namespace
                             && selects(&selector.labels, &pod.labels)
-                            && selects(&theirs.labels, &pod.labels)
+                            && selects(&other_value.labels, &pod.labels)
                     });
                     if let Some(pod) = both {
                         object_findings.add(
@@ -244,30 +247,34 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
         }
         for listener in &object.spec.egress {
             for text in &listener.hosts {
-                let Some((within, name)) = text.split_once('/') else {
+                let Some((host_namespace, name)) = text.split_once('/') else {
                     continue;
                 };
-                let within = if within == "." {
+                let host_namespace = if host_namespace == "." {
                     key.namespace.as_str()
                 } else {
-                    within
+                    host_namespace
                 };
                 let pattern = name.to_ascii_lowercase();
-                if within == "*" || within == "~" || pattern == "*" {
+                if host_namespace == "*" || host_namespace == "~" || pattern == "*" {
                     continue;
                 }
                 let mut services = view.registry.all();
-                let known = services.any(|(host, all)| {
-                    host::covers(&pattern, host) && all.iter().any(|it| it.namespace == within)
+                let exists = services.any(|(host, all)| {
+                    host::covers(&pattern, host)
+                        && all.iter().any(|it| it.namespace == host_namespace)
                 });
-                if !known {
+                if !exists {
                     object_findings.missing("host in Sidecar", text);
                 }
             }
         }
         found.append(&mut object_findings.found);
     }
-    for (namespace, keys) in without.into_iter().filter(|(_, keys)| keys.len() > 1) {
+    for (namespace, keys) in without_selector
+        .into_iter()
+        .filter(|(_, keys)| keys.len() > 1)
+    {
         let names: Vec<String> = keys.iter().map(|it| it.name.clone()).collect();
         for key in keys {
             let mut object_findings = Findings::of("Sidecar", key);
@@ -309,21 +316,21 @@ fn entries(mesh: &Mesh, found: &mut Vec<Finding>) {
                     continue;
                 }
                 let clash = object.spec.ports.iter().find_map(|port| {
-                    let theirs = other.port(port.number)?;
-                    let object_findings = Protocol::parse(&port.protocol);
-                    (theirs.protocol != object_findings).then_some((
+                    let other_value = other.port(port.number)?;
+                    let declared = Protocol::parse(&port.protocol);
+                    (other_value.protocol != declared).then_some((
                         port.number,
-                        object_findings,
-                        theirs.protocol,
+                        declared,
+                        other_value.protocol,
                     ))
                 });
-                if let Some((number, own, theirs)) = clash {
+                if let Some((number, protocol, other_value)) = clash {
                     object_findings.add(
                         Concern::Conflict,
                         "IST0177",
                         "ConflictingServiceEntryProtocol",
                         format!(
-                            "Host {host} port {number} has protocol {own} here but {theirs} in {}",
+                            "Host {host} port {number} has protocol {protocol} here but {other_value} in {}",
                             other.source
                         ),
                     );

@@ -1,4 +1,5 @@
-//! Reports host ownership violations on both objects, and Ingresses that the built-in gateway does not serve.
+//! Reports each host ownership violation on both the offending object and the host's owner. Also reports Ingresses that
+//! the built-in gateway does not serve.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +31,7 @@ fn reports(view: &View) -> BTreeMap<Source, Vec<(&'static str, String)>> {
         let Violation {
             offender,
             subject,
-            objection,
+            reason: objection,
             is_on_gateway,
         } = &violation;
         let effect = match (view.ownership.is_enforced, is_on_gateway) {
@@ -100,7 +101,7 @@ pub fn warnings(mesh: &Mesh) -> Vec<EventRecord> {
     let mut all = reports(mesh.view());
     all.retain(|source, _| !has_conditions(source));
     for ingress in ingress::all(mesh.view()) {
-        if let Some(withheld) = &ingress.withheld {
+        if let Some(withheld) = &ingress.not_served {
             let source = Source::of(kinds::INGRESS, &ingress.object.metadata);
             all.entry(source).or_default().push(withheld.report());
         }

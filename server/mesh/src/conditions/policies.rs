@@ -101,9 +101,9 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
 /// applies to all namespaces.
 fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &mut Findings<'_>) {
     let (view, key) = (mesh.view(), found.key);
-    let everywhere = mesh_wide_in_root && key.namespace == view.mesh.root_namespace;
+    let mesh_wide = mesh_wide_in_root && key.namespace == view.mesh.root_namespace;
     if let Some(labels) = spec.labels() {
-        check_selector(mesh, labels, (!everywhere).then_some(&key.namespace), found);
+        check_selector(mesh, labels, (!mesh_wide).then_some(&key.namespace), found);
     }
     for target in spec.targets() {
         match ManagedGateway::lookup(view, &ObjectKey::new(&key.namespace, &target.name)) {
@@ -130,14 +130,14 @@ fn provider(
     effect: &str,
     found: &mut Findings<'_>,
 ) {
-    let known = view
+    let resolved = view
         .mesh
         .provider(name)
         .and_then(|it| Some((uses_grpc(it)?, it.service()?, ProviderService::of(view, it))));
-    let message = match known {
+    let message = match resolved {
         None => "is not listed in the extensionProviders of ConfigMap istio-system/istio, or has the wrong type".to_owned(),
         Some((_, (host, port), None)) => format!("refers to {host}:{port}, which no Service or ServiceEntry defines"),
-        Some((true, (host, port), Some(callee))) if !callee.supports_grpc() => format!("refers to {host}:{port}, but that port must be named grpc or http2"),
+        Some((true, (host, port), Some(provider_service))) if !provider_service.supports_grpc() => format!("refers to {host}:{port}, but that port must be named grpc or http2"),
         Some(_) => return,
     };
     found.add(
@@ -160,11 +160,11 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
             message.to_owned(),
         );
     }
-    if let Some(named) = &spec.provider {
+    if let Some(reference) = &spec.provider {
         let uses_grpc = |it: &Provider| it.authorizer().map(|_| it.envoy_ext_authz_grpc.is_some());
         provider(
             view,
-            &named.name,
+            &reference.name,
             uses_grpc,
             "requests that match the rules are denied",
             found,
@@ -188,13 +188,16 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
             .iter()
             .flat_map(|it| &it.when)
             .any(|it| it.key.starts_with("request.auth."));
-    let (root, own) = (view.mesh.root_namespace.as_str(), object.namespace());
-    let mut readers = view
+    let (root, policy_namespace) = (view.mesh.root_namespace.as_str(), object.namespace());
+    let mut authentications = view
         .request_authentications
         .keys()
         .chain(view.authentication_policies.keys());
     if needs_tokens
-        && !readers.any(|it| own == root || [root, own, ""].contains(&it.namespace.as_str()))
+        && !authentications.any(|it| {
+            policy_namespace == root
+                || [root, policy_namespace, ""].contains(&it.namespace.as_str())
+        })
     {
         let message = "The policy matches on JWTs, but no RequestAuthentication applies, so no request has a validated token";
         found.add(
@@ -235,28 +238,34 @@ fn issuer(view: &View, rule: &JwtRule, found: &mut Findings<'_>) {
 fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
     let (view, spec) = (mesh.view(), &object.spec);
     targets(mesh, spec, false, found);
-    for named in spec
+    for reference in spec
         .tracing
         .iter()
         .flat_map(|it| &it.providers)
         .filter(|it| it.name != BUILT_IN_TRACING)
     {
         let uses_grpc = |it: &Provider| it.opentelemetry.as_ref().map(|it| it.http.is_none());
-        provider(view, &named.name, uses_grpc, "tracing is disabled", found);
+        provider(
+            view,
+            &reference.name,
+            uses_grpc,
+            "tracing is disabled",
+            found,
+        );
     }
-    for named in spec.access_logging.iter().flat_map(|it| &it.providers) {
-        match access_log::for_provider(&view.mesh, &named.name)
+    for reference in spec.access_logging.iter().flat_map(|it| &it.providers) {
+        match access_log::for_provider(&view.mesh, &reference.name)
             .map(|it| validate::check_access_log(&it))
         {
-            None => found.missing("access log provider (envoyFileAccessLog)", &named.name),
+            None => found.missing("access log provider (envoyFileAccessLog)", &reference.name),
             Some(Err(message)) => found.rejected(format!(
                 "The access log of provider {:?} is omitted: {message}",
-                named.name
+                reference.name
             )),
             Some(Ok(())) => {}
         }
     }
-    for named in spec
+    for reference in spec
         .metrics
         .iter()
         .flat_map(|it| &it.providers)
@@ -264,7 +273,7 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
     {
         found.missing(
             "metrics provider (only prometheus is supported)",
-            &named.name,
+            &reference.name,
         );
     }
     let older = in_namespace(&view.telemetries, object.namespace())

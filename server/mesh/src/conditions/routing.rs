@@ -37,8 +37,8 @@ fn hosts(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
     }
     let suffix = format!(".svc.{}", host::CLUSTER_DOMAIN);
     for name in &routing.hosts {
-        let known = || service(mesh, name, &routing.key.namespace).is_some();
-        if !host::is_wildcard(name) && name.ends_with(&suffix) && !known() {
+        let existing = || service(mesh, name, &routing.key.namespace).is_some();
+        if !host::is_wildcard(name) && name.ends_with(&suffix) && !existing() {
             found.missing("host", name);
         }
     }
@@ -54,20 +54,24 @@ fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
             found.missing("gateway", name);
             continue;
         };
-        let admits = |wanted: &String| {
+        let admits = |host_name: &String| {
             let entries = object.spec.servers.iter().flat_map(|it| &it.hosts);
             entries
                 .map(|text| text.split_once('/').unwrap_or(("*", text)))
-                .any(|(within, pattern)| {
-                    let within = if within == "." { namespace } else { within };
-                    (within == "*" || within == routing.key.namespace)
-                        && host::matches(&pattern.to_ascii_lowercase(), wanted)
+                .any(|(host_namespace, pattern)| {
+                    let host_namespace = if host_namespace == "." {
+                        namespace
+                    } else {
+                        host_namespace
+                    };
+                    (host_namespace == "*" || host_namespace == routing.key.namespace)
+                        && host::matches(&pattern.to_ascii_lowercase(), host_name)
                 })
         };
         let undeclared: Vec<&str> = routing
             .hosts
             .iter()
-            .filter(|wanted| !admits(wanted))
+            .filter(|host_name| !admits(host_name))
             .map(String::as_str)
             .collect();
         // If the VirtualService also applies to the mesh, some of its hosts may be intended for sidecars only.
@@ -164,9 +168,9 @@ fn destination_of(
     if destination.subset.is_empty() {
         return;
     }
-    let nothing = BTreeMap::new();
+    let no_labels = BTreeMap::new();
     let root = mesh.view().mesh.root_namespace.as_str();
-    let rule = mesh.rules().find(service, namespace, &nothing, root);
+    let rule = mesh.rules().find(service, namespace, &no_labels, root);
     if rule.is_none_or(|rule| rule.subset(&destination.subset).is_none()) {
         let name = format!("{}+{}", destination.host, destination.subset);
         found.missing("host+subset in destinationrule", &name);
@@ -210,7 +214,7 @@ fn unreachable(routes: &[HttpRoute], found: &mut Findings<'_>) {
             let mut plain = matched.clone();
             plain.name.clear();
             plain.stat_prefix.clear();
-            match seen.iter().find(|(_, known)| *known == plain) {
+            match seen.iter().find(|(_, existing)| *existing == plain) {
                 Some((before, _)) => found.add(
                     Concern::Shadowed,
                     "IST0131",

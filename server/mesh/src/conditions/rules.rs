@@ -16,7 +16,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let view = mesh.view();
     let mut found = Vec::new();
     // DestinationRules by namespace and host, oldest first.
-    let mut same: BTreeMap<(String, String), Vec<&ObjectKey>> = BTreeMap::new();
+    let mut rules_by_host: BTreeMap<(String, String), Vec<&ObjectKey>> = BTreeMap::new();
     let mut in_order: Vec<_> = view.destination_rules.iter().collect();
     in_order.sort_by_key(|(key, object)| {
         let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
@@ -78,7 +78,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 );
             }
         }
-        let rule = same
+        let rule = rules_by_host
             .entry((key.namespace.clone(), host.clone()))
             .or_default();
         if let Some(first) = rule.first()
@@ -98,13 +98,13 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             );
         }
         rule.push(key);
-        let own = object.spec.traffic_policy.iter();
-        let of_subsets = object
+        let top_level = object.spec.traffic_policy.iter();
+        let subset_policies = object
             .spec
             .subsets
             .iter()
             .filter_map(|it| it.traffic_policy.as_ref());
-        for policy in own.chain(of_subsets) {
+        for policy in top_level.chain(subset_policies) {
             transport(view, policy, &host, &mut object_findings);
         }
         found.append(&mut object_findings.found);
@@ -131,15 +131,15 @@ fn has_subset(view: &View, service: &Service, subset: &Subset) -> bool {
 }
 
 fn transport(view: &View, policy: &TrafficPolicy, host: &str, found: &mut Findings<'_>) {
-    let zones = policy.load_balancer.as_ref();
+    let load_balancer = policy.load_balancer.as_ref();
     let ignored = [
         (policy.tunnel.is_some(), "tunnel"),
         (
-            zones.is_some_and(|it| it.zone_aware_lb_setting.is_some()),
+            load_balancer.is_some_and(|it| it.zone_aware_lb_setting.is_some()),
             "loadBalancer.zoneAwareLbSetting",
         ),
     ];
-    for (_, field) in ignored.into_iter().filter(|(given, _)| *given) {
+    for (_, field) in ignored.into_iter().filter(|(is_set, _)| *is_set) {
         found.add(
             Concern::Limited,
             "",
@@ -147,11 +147,11 @@ fn transport(view: &View, policy: &TrafficPolicy, host: &str, found: &mut Findin
             format!("{field} for host {host} has no effect in this version"),
         );
     }
-    let of_ports = policy
+    let port_settings = policy
         .port_level_settings
         .iter()
         .filter_map(|it| it.tls.as_ref());
-    for settings in policy.tls.iter().chain(of_ports) {
+    for settings in policy.tls.iter().chain(port_settings) {
         if settings.mode == ClientTlsMode::IstioMutual && view.signing_ca().is_none() {
             found.add(
                 Concern::Limited,

@@ -22,7 +22,7 @@ pub struct StatusUpdate {
     /// UID of the analyzed object, used as a precondition so that a recreated object is not updated.
     pub uid: String,
     pub resource_version: String,
-    /// The complete `status`, including fields written by others.
+    /// The complete `status`, including the fields that other controllers wrote.
     pub status: Value,
     /// Reason and message of a Warning event for each new finding.
     pub warnings: Vec<(&'static str, String)>,
@@ -157,7 +157,7 @@ fn status_update(
         let (name, failing_status) = concern.condition();
         let matching: Vec<&Finding> = findings.iter().filter(|it| it.concern == concern).collect();
         let existing = before.conditions.iter().position(|it| it.r#type == name);
-        let wanted = match (matching.first(), existing) {
+        let desired = match (matching.first(), existing) {
             (None, None) => continue,
             (Some(first), _) => {
                 let messages: Vec<String> =
@@ -180,7 +180,7 @@ fn status_update(
                 warnings.push((finding.reason, message_with_code(finding)));
             }
         }
-        let (state, reason, message) = wanted;
+        let (state, reason, message) = desired;
         match existing {
             Some(index) => {
                 let condition = &mut after.conditions[index];

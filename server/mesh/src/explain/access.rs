@@ -90,14 +90,14 @@ impl<'a> AccessCheck<'a> {
     /// Runs the checks at a sidecar's inbound listener. Returns the denial, if any.
     pub fn at_sidecar(&mut self, explanation: &mut Explanation) -> Option<String> {
         let chains = self.chains(listener::VIRTUAL_INBOUND);
-        let of = |port: Option<u32>| {
-            let there = chains
+        let chain_for_port = |port: Option<u32>| {
+            let on_port = chains
                 .iter()
                 .filter(|it| it.matches.destination_port.map(u32::from) == port);
             // A sidecar treats TLS that the application originates as opaque TCP.
-            there.min_by_key(|it| matches!(it.filter, Filter::Http(_)) == self.request.head.https)
+            on_port.min_by_key(|it| matches!(it.filter, Filter::Http(_)) == self.request.head.https)
         };
-        let chain = of(Some(self.port)).or_else(|| of(None))?;
+        let chain = chain_for_port(Some(self.port)).or_else(|| chain_for_port(None))?;
         self.run_filters(chain, explanation)
     }
 
@@ -111,14 +111,18 @@ impl<'a> AccessCheck<'a> {
             return chain
                 .access
                 .iter()
-                .find_map(|guard| self.guard(guard, explanation));
+                .find_map(|guard| self.run_authz_filter(guard, explanation));
         };
         manager.filters.iter().find_map(|filter| match filter {
             HttpFilter::Rbac { rules, .. } => self.rules(rules, explanation),
-            HttpFilter::ShadowRbac { shadow: trial, .. } => {
-                self.guard(&NetworkAuthzFilter::Shadow(trial.clone()), explanation)
-            }
-            HttpFilter::ExtAuthz { authorizer, .. } => self.guard(
+            HttpFilter::ShadowRbac {
+                shadow: shadow_rules,
+                ..
+            } => self.run_authz_filter(
+                &NetworkAuthzFilter::Shadow(shadow_rules.clone()),
+                explanation,
+            ),
+            HttpFilter::ExtAuthz { authorizer, .. } => self.run_authz_filter(
                 &NetworkAuthzFilter::Authorizer(authorizer.clone()),
                 explanation,
             ),
@@ -131,7 +135,7 @@ impl<'a> AccessCheck<'a> {
                 let result = checked.as_ref().map_or_else(ToString::to_string, |_| {
                     "no invalid or missing token".to_owned()
                 });
-                explanation.add(self.at("tokens"), result, Some(&objects));
+                explanation.add(self.step_subject("tokens"), result, Some(&objects));
                 checked
                     .err()
                     .map(|error| format!("{}: {error}, enforced by {objects}", error.status()))
@@ -140,8 +144,8 @@ impl<'a> AccessCheck<'a> {
         })
     }
 
-    fn at(&self, what: &str) -> String {
-        format!("{what} at {}", self.host.key())
+    fn step_subject(&self, check: &str) -> String {
+        format!("{check} at {}", self.host.key())
     }
 
     fn rbac_request(&self) -> RbacContext<'_> {
@@ -158,15 +162,15 @@ impl<'a> AccessCheck<'a> {
         }
     }
 
-    fn guard(
+    fn run_authz_filter(
         &mut self,
         guard: &NetworkAuthzFilter,
         explanation: &mut Explanation,
     ) -> Option<String> {
         match guard {
             NetworkAuthzFilter::Rules(rules) => return self.rules(rules, explanation),
-            NetworkAuthzFilter::Shadow(trial) => {
-                let shadow = rbac::evaluate_shadow(trial, &self.rbac_request());
+            NetworkAuthzFilter::Shadow(shadow_rules) => {
+                let shadow = rbac::evaluate_shadow(shadow_rules, &self.rbac_request());
                 shadow.write_metadata(
                     if self.is_http {
                         rbac::HTTP_FILTER_NAME
@@ -182,10 +186,10 @@ impl<'a> AccessCheck<'a> {
                     "is delegated to an ext_authz provider"
                 };
                 if shadow.denied {
-                    let named = shadow.policy.as_deref().and_then(authorization::origin);
+                    let source = shadow.policy.as_deref().and_then(authorization::origin);
                     let objects =
-                        named.map_or_else(|| self.allow_sources(true), |(object, _)| object);
-                    explanation.add(self.at("access"), result, Some(&objects));
+                        source.map_or_else(|| self.allow_sources(true), |(object, _)| object);
+                    explanation.add(self.step_subject("access"), result, Some(&objects));
                 }
             }
             NetworkAuthzFilter::Authorizer(authorizer) if authorizer.applies_to(&self.metadata) => {
@@ -193,7 +197,7 @@ impl<'a> AccessCheck<'a> {
                     "  provider",
                     format!(
                         "{} is called and may deny the request",
-                        authorizer.callee.cluster
+                        authorizer.service.cluster
                     ),
                     None,
                 );
@@ -207,7 +211,7 @@ impl<'a> AccessCheck<'a> {
         let Some(details) = rbac::denial_details(rules, &self.rbac_request()) else {
             if rules.action == AccessAction::Allow {
                 explanation.add(
-                    self.at("access"),
+                    self.step_subject("access"),
                     "allowed",
                     Some(&self.allow_sources(false)),
                 );
@@ -232,7 +236,7 @@ impl<'a> AccessCheck<'a> {
         let client = self.certificate.as_ref().and_then(|it| it.uris.first());
         let client = client.map_or("a client without a certificate", |it| it);
         explanation.add(
-            self.at("access"),
+            self.step_subject("access"),
             format!("denied for {client}"),
             Some(&objects),
         );

@@ -121,8 +121,8 @@ pub fn clusters(
     use route::route_action::ClusterSpecifier;
     match &action.cluster_specifier {
         Some(ClusterSpecifier::Cluster(name)) => cluster(mesh, workload, name, None, explanation),
-        Some(ClusterSpecifier::WeightedClusters(many)) => {
-            for one in &many.clusters {
+        Some(ClusterSpecifier::WeightedClusters(weighted)) => {
+            for one in &weighted.clusters {
                 let weight = one.weight.as_ref().map_or(0, |it| it.value);
                 cluster(mesh, workload, &one.name, Some(weight), explanation);
             }
@@ -144,18 +144,18 @@ pub fn cluster(
     weight: Option<u32>,
     explanation: &mut Explanation,
 ) {
-    let what = match weight {
+    let subject = match weight {
         Some(weight) => format!("cluster {name} (weight {weight})"),
         None => format!("cluster {name}"),
     };
     let Some(message) = generated_cluster(mesh, workload, name) else {
-        explanation.add(what, "does not exist: 503 NC", None);
+        explanation.add(subject, "does not exist: 503 NC", None);
         return;
     };
     let object = metadata::object(message.metadata.as_ref());
     let policy = pb::cluster::LbPolicy::try_from(message.lb_policy);
     let policy = policy.map_or("?", |it| it.as_str_name());
-    explanation.add(what, format!("load balancing policy {policy}"), object);
+    explanation.add(subject, format!("load balancing policy {policy}"), object);
     let limits = message
         .circuit_breakers
         .iter()
@@ -167,9 +167,9 @@ pub fn cluster(
             ("requests", &limits.max_requests),
             ("retries", &limits.max_retries),
         ];
-        let parts = parts.into_iter().filter_map(|(of, limit)| {
+        let parts = parts.into_iter().filter_map(|(label, limit)| {
             let limit: &protobuf::UInt32Value = limit.as_ref()?;
-            (limit.value != u32::MAX).then(|| format!("{} {of}", limit.value))
+            (limit.value != u32::MAX).then(|| format!("{} {label}", limit.value))
         });
         let parts: Vec<String> = parts.collect();
         if !parts.is_empty() {
@@ -177,9 +177,9 @@ pub fn cluster(
         }
     }
     if let Some(outlier) = &message.outlier_detection {
-        let count = |of: &str, value: &Option<protobuf::UInt32Value>, otherwise: u32| {
-            let value = value.as_ref().map_or(otherwise, |it| it.value);
-            (value > 0).then(|| format!("{value} {of}"))
+        let count = |label: &str, value: &Option<protobuf::UInt32Value>, default: u32| {
+            let value = value.as_ref().map_or(default, |it| it.value);
+            (value > 0).then(|| format!("{value} {label}"))
         };
         let causes = [
             count("consecutive 5xx", &outlier.consecutive_5xx, 5),
@@ -236,7 +236,7 @@ fn endpoints(mesh: &Mesh, workload: &Workload, message: &pb::Cluster) -> String 
     let Some(load) = assignment(mesh, workload, message) else {
         return "the original destination address".to_owned();
     };
-    let mut shown = Vec::new();
+    let mut descriptions = Vec::new();
     for group in &load.endpoints {
         let addresses: Vec<String> = group.lb_endpoints.iter().filter_map(address).collect();
         let locality = group.locality.as_ref().and_then(|it| {
@@ -250,17 +250,17 @@ fn endpoints(mesh: &Mesh, workload: &Workload, message: &pb::Cluster) -> String 
         });
         let order = match group.priority {
             0 => String::new(),
-            later => format!(" (priority {later})"),
+            priority => format!(" (priority {priority})"),
         };
-        shown.push(format!(
+        descriptions.push(format!(
             "{}{}{order}",
             addresses.join(" "),
             locality.unwrap_or_default()
         ));
     }
-    match shown.is_empty() {
+    match descriptions.is_empty() {
         true => "none: 503 UH".to_owned(),
-        false => shown.join("; "),
+        false => descriptions.join("; "),
     }
 }
 

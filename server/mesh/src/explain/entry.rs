@@ -72,13 +72,13 @@ pub fn find(
         _ => request.host.clone(),
     };
     let listeners = mesh.generate(workload, Kind::Listener, &Subscription::All);
-    let wanted = [
+    let listener_name = [
         name(&address, request.port),
         name(ANY_ADDRESS, request.port),
         VIRTUAL_OUTBOUND.to_owned(),
     ];
-    let found = wanted.iter().find_map(|wanted| {
-        let resource = listeners.iter().find(|it| it.name == *wanted)?;
+    let found = listener_name.iter().find_map(|listener_name| {
+        let resource = listeners.iter().find(|it| it.name == *listener_name)?;
         trireme_xds::unpack::<pb::Listener>(&resource.body).ok()
     });
     let Some(listener) = found else {
@@ -148,7 +148,7 @@ pub fn without_proxy(
             "sent directly to {}:{}",
             found[0].address, found[0].port
         )),
-        many => explanation.with_outcome(format!("sent directly to one of {many} endpoints")),
+        several => explanation.with_outcome(format!("sent directly to one of {several} endpoints")),
     }
 }
 
@@ -159,7 +159,7 @@ pub fn resolve_service<'a>(
     text: &str,
 ) -> Option<&'a Service> {
     let text = text.to_ascii_lowercase();
-    let is = |service: &Service| {
+    let matches_name = |service: &Service| {
         service.host == text
             || service.addresses.contains(&text)
             || host::aliases(&service.host, &workload.namespace).contains(&text)
@@ -170,7 +170,7 @@ pub fn resolve_service<'a>(
             .services
             .values()
             .map(|it| it.as_ref())
-            .find(|it| is(it))
+            .find(|it| matches_name(it))
     })?;
     match found.resolution {
         Resolution::Alias => {
@@ -206,8 +206,8 @@ fn at_gateway(
         );
     }
     let listeners = mesh.generate(workload, Kind::Listener, &Subscription::All);
-    let wanted = name(&bind, port);
-    let found = listeners.iter().find(|it| it.name == wanted);
+    let listener_name = name(&bind, port);
+    let found = listeners.iter().find(|it| it.name == listener_name);
     match found.and_then(|it| trireme_xds::unpack::<pb::Listener>(&it.body).ok()) {
         Some(listener) => select_chain(&listener, request, explanation),
         None => Entry::Unhandled("the port is closed because no routes are bound to it".to_owned()),
@@ -286,7 +286,7 @@ fn select_chain(
     };
     let clusters = match proxy.cluster_specifier {
         Some(tcp::tcp_proxy::ClusterSpecifier::Cluster(name)) => vec![(100, name)],
-        Some(tcp::tcp_proxy::ClusterSpecifier::WeightedClusters(many)) => many
+        Some(tcp::tcp_proxy::ClusterSpecifier::WeightedClusters(several)) => several
             .clusters
             .into_iter()
             .map(|it| (it.weight, it.name))

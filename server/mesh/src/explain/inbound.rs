@@ -32,10 +32,10 @@ pub enum ClientMtls<'a> {
 
 /// Returns the request after the route's rewrites.
 pub fn rewritten(request: &Request, matched: &MatchedRoute) -> Request {
-    let mut onward = request.clone();
-    onward.head.https = false;
-    matched.rewrite(&mut onward.head);
-    onward
+    let mut upstream_request = request.clone();
+    upstream_request.head.https = false;
+    matched.rewrite(&mut upstream_request.head);
+    upstream_request
 }
 
 /// Returns the denial at a cluster's endpoints, if any. If the cluster has no endpoints, adds the cause to the
@@ -73,9 +73,13 @@ pub fn at_cluster(
         return None;
     }
     if found.is_empty() && service.resolution == crate::service::Resolution::Endpoints {
-        let own = cluster::service_reference(service)
+        let service_name = cluster::service_reference(service)
             .unwrap_or_else(|| format!("Service {}", service.source));
-        explanation.add("cause", "the service has no ready endpoints", Some(&own));
+        explanation.add(
+            "cause",
+            "the service has no ready endpoints",
+            Some(&service_name),
+        );
         return None;
     }
     found.retain(|it| subset.is_none_or(|subset| selects(&subset.labels, &it.labels)));

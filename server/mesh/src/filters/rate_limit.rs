@@ -216,13 +216,13 @@ fn rfc_version(config: &Fields) -> i32 {
 
 fn status(fields: &Fields) -> kind::HttpStatus {
     // Envoy accepts a status code by name (`TooManyRequests`) or by number. Istio users usually write the number.
-    let named = match field(fields, "code").and_then(Value::as_str) {
+    let by_name = match field(fields, "code").and_then(Value::as_str) {
         Some("TooManyRequests") => Some(429),
         Some("ServiceUnavailable") => Some(503),
         Some("Forbidden") => Some(403),
         _ => None,
     };
-    let code = named.or_else(|| number(fields, "code")).unwrap_or(429);
+    let code = by_name.or_else(|| number(fields, "code")).unwrap_or(429);
     kind::HttpStatus {
         code: i32::try_from(code).unwrap_or(429),
     }

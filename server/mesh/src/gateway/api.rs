@@ -1,9 +1,9 @@
 //! Kubernetes Gateway API: determines which Gateways this controller manages, which proxies serve them, and which
 //! listeners are valid.
 //!
-//! A Gateway is exposed through a Service and served by the proxies behind it. That Service is the ingress gateway's
-//! for class `trireme`, one that the Gateway names in its addresses, or otherwise one that is created for it.
-//! Configuration and status are derived from the same validation, so they always agree.
+//! A Gateway is exposed through a Service and served by the proxies behind that Service. It is the Service given as a
+//! `Hostname` in the Gateway's addresses or, for class `trireme`, the ingress gateway's Service. Otherwise a Service is
+//! created for the Gateway. Configuration and status are derived from the same validation, so they always agree.
 
 mod attachment;
 mod deployment;
@@ -62,12 +62,12 @@ impl<'a> ManagedGateway<'a> {
             .addresses
             .iter()
             .find(|it| it.r#type == "Hostname" && !it.value.is_empty());
-        let named = host.map(|it| {
+        let referenced = host.map(|it| {
             let mut labels = it.value.split('.');
             let name = labels.next().unwrap_or_default();
             ObjectKey::new(labels.next().unwrap_or(object.namespace()), name)
         });
-        let shared_service = named.or_else(|| {
+        let shared_service = referenced.or_else(|| {
             (class.name() == SHARED_CLASS)
                 .then(|| ObjectKey::new(NAMESPACE, INGRESS_GATEWAY_SERVICE))
         });
@@ -226,17 +226,17 @@ impl<'a> ManagedGateway<'a> {
             return Ok(None);
         }
         let invalid = |message: String| ("InvalidCertificateRef", message);
-        let named = tls
+        let referenced = tls
             .and_then(|it| it.certificate_refs.first())
             .filter(|it| it.is("", "Secret"));
-        let named =
-            named.ok_or_else(|| invalid("tls.certificateRefs must name a Secret".to_owned()))?;
-        let key = resolve_reference(view, "Gateway", self.object.namespace(), named)?;
-        let has = |pem: &[u8], end: &str| String::from_utf8_lossy(pem).contains(end);
+        let referenced = referenced
+            .ok_or_else(|| invalid("tls.certificateRefs must name a Secret".to_owned()))?;
+        let key = resolve_reference(view, "Gateway", self.object.namespace(), referenced)?;
+        let contains_marker = |pem: &[u8], end: &str| String::from_utf8_lossy(pem).contains(end);
         match view.certificate(&key) {
             Some(it)
-                if has(&it.certificate, "CERTIFICATE-----")
-                    && has(&it.private_key, "PRIVATE KEY-----") =>
+                if contains_marker(&it.certificate, "CERTIFICATE-----")
+                    && contains_marker(&it.private_key, "PRIVATE KEY-----") =>
             {
                 Ok(Some(key))
             }
@@ -270,17 +270,18 @@ fn resolve_reference(
     view: &View,
     kind: &str,
     namespace: &str,
-    named: &Reference,
+    referenced: &Reference,
 ) -> Result<ObjectKey, ConditionError> {
-    let target_namespace = named.namespace_or(namespace);
+    let target_namespace = referenced.namespace_or(namespace);
     let is_granted = in_namespace(&view.api.grants, target_namespace).any(|grant| {
         let (mut from, mut to) = (grant.spec.from.iter(), grant.spec.to.iter());
         from.any(|it| it.is(GROUP, kind) && it.namespace == namespace)
             && to.any(|it| {
-                it.is(&named.group, &named.kind) && (it.name.is_empty() || it.name == named.name)
+                it.is(&referenced.group, &referenced.kind)
+                    && (it.name.is_empty() || it.name == referenced.name)
             })
     });
-    let key = ObjectKey::new(target_namespace, &named.name);
+    let key = ObjectKey::new(target_namespace, &referenced.name);
     match target_namespace == namespace || is_granted {
         true => Ok(key),
         false => Err((
@@ -288,7 +289,7 @@ fn resolve_reference(
             format!(
                 "No ReferenceGrant in namespace {target_namespace} allows a {kind} in namespace {namespace} to \
                  reference {} {key}",
-                named.kind
+                referenced.kind
             ),
         )),
     }
@@ -339,7 +340,7 @@ pub fn servers(view: &View, workload: &Workload) -> Vec<Server> {
                     source: Source::of(kinds::KUBERNETES_GATEWAY, &gateway.object.metadata),
                     bind: ANY_ADDRESS.to_owned(),
                     port,
-                    // This name cannot be referenced by a VirtualService.
+                    // The colon ensures that no VirtualService can reference this gateway name.
                     gateway: format!("{GROUP}:{key}"),
                     reference: Some(reference("Gateway", &key)),
                     hosts: vec![("*".to_owned(), hostname(listener).to_owned())],

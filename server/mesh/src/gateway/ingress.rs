@@ -31,33 +31,34 @@ pub const HTTPS_PORT: u32 = 443;
 const HTTPS_ROUTES: &str = "https.443.ingress";
 const ANY: &str = "*";
 
-/// An Ingress that no other controller is responsible for.
+/// An Ingress that no other Ingress controller is responsible for.
 pub struct Ingress<'a> {
     pub key: &'a ObjectKey,
     pub object: &'a networking::Ingress,
     annotations: Annotations<'a>,
     /// Set if the gateway does not serve this Ingress.
-    pub withheld: Option<Withheld<'a>>,
-    /// True if its paths return 403, so that no broader rule exposes them.
-    is_closed: bool,
+    pub not_served: Option<NotServedReason<'a>>,
+    /// True if the Ingress has unsupported access-control annotations. Its paths then return 403, so that no broader
+    /// rule exposes them.
+    is_blocked: bool,
 }
 
 /// The reason why an Ingress is not served.
-pub enum Withheld<'a> {
-    /// Its IngressClass belonged to another controller and has been deleted.
+pub enum NotServedReason<'a> {
+    /// The Ingress's IngressClass belonged to another controller and has been deleted.
     Orphaned { class: &'a str, controller: &'a str },
-    /// It has these unsupported access-control annotations.
+    /// The Ingress has these unsupported access-control annotations.
     AccessControl(Vec<&'a str>),
 }
 
-impl Withheld<'_> {
+impl NotServedReason<'_> {
     /// Returns the reason and message of the Warning event.
     pub fn report(&self) -> (&'static str, String) {
         match self {
-            Withheld::Orphaned { class, controller } => {
+            NotServedReason::Orphaned { class, controller } => {
                 ("IngressClassRemoved", orphaned_message(class, controller))
             }
-            Withheld::AccessControl(names) => {
+            NotServedReason::AccessControl(names) => {
                 ("UnsupportedAccessControl", access_control_message(names))
             }
         }
@@ -66,7 +67,7 @@ impl Withheld<'_> {
 
 impl Ingress<'_> {
     pub fn is_orphaned(&self) -> bool {
-        matches!(self.withheld, Some(Withheld::Orphaned { .. }))
+        matches!(self.not_served, Some(NotServedReason::Orphaned { .. }))
     }
 
     /// Returns the hosts of the Ingress's rules, with `*` for a rule without a host and for a default backend.
@@ -89,7 +90,7 @@ impl Ingress<'_> {
         spec.flat_map(|it| it.rules.iter().flatten())
     }
 
-    /// Returns the hosts that the Ingress's rules name explicitly.
+    /// Returns the hosts that are set explicitly in the Ingress's rules.
     fn hosts(&self) -> impl Iterator<Item = &str> {
         let hosts = self.rules().filter_map(|it| it.host.as_deref());
         hosts.filter(|host| !host.is_empty())
@@ -128,20 +129,22 @@ pub fn all(view: &View) -> Vec<Ingress<'_>> {
             .filter(|(name, value)| is_access_control(name, value))
             .map(|(name, _)| name.as_str())
             .collect();
-        let is_closed = !access_control.is_empty();
-        let withheld = match view.ingress_classes.assignment(class, created) {
+        let is_blocked = !access_control.is_empty();
+        let not_served = match view.ingress_classes.assignment(class, created) {
             Assignment::Other => continue,
             Assignment::Orphaned { class, controller } => {
-                Some(Withheld::Orphaned { class, controller })
+                Some(NotServedReason::Orphaned { class, controller })
             }
-            Assignment::BuiltIn => is_closed.then_some(Withheld::AccessControl(access_control)),
+            Assignment::BuiltIn => {
+                is_blocked.then_some(NotServedReason::AccessControl(access_control))
+            }
         };
         all.push(Ingress {
             key,
             annotations: Annotations::read(|name| annotation(object, name)),
             object,
-            withheld,
-            is_closed,
+            not_served,
+            is_blocked,
         });
     }
     all.sort_by_key(|it| {
@@ -167,12 +170,12 @@ fn annotation<'a>(ingress: &'a networking::Ingress, name: &str) -> Option<&'a st
 pub fn for_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>> {
     let services = view
         .registry
-        .selecting(&workload.namespace, &workload.labels);
+        .services_selecting(&workload.namespace, &workload.labels);
     match workload.role == Role::Router && services.iter().any(|it| is_ingress_gateway(&it.source))
     {
         true => all(view)
             .into_iter()
-            .filter(|it| it.withheld.is_none() || it.is_closed)
+            .filter(|it| it.not_served.is_none() || it.is_blocked)
             .collect(),
         false => Vec::new(),
     }
@@ -183,11 +186,11 @@ pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     let mut found = Vec::new();
     for ingress in for_workload(view, workload)
         .iter()
-        .filter(|it| !it.is_closed)
+        .filter(|it| !it.is_blocked)
     {
         let rules = ingress.rules().filter_map(|it| it.http.as_ref());
-        let of_rules = rules.flat_map(|it| &it.paths).map(|it| &it.backend);
-        let services = of_rules.chain(ingress.default_backend());
+        let rule_backends = rules.flat_map(|it| &it.paths).map(|it| &it.backend);
+        let services = rule_backends.chain(ingress.default_backend());
         let services = services.filter_map(|it| it.service.as_ref());
         found.extend(services.map(|it| host::service(&it.name, &ingress.key.namespace)));
     }

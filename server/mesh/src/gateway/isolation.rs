@@ -43,16 +43,16 @@ pub fn chains(
     is_tls: bool,
     candidates: &[(Receiver, Chain)],
 ) -> Vec<Chain> {
-    let mut kept: Vec<&(Receiver, Chain)> = Vec::new();
+    let mut distinct: Vec<&(Receiver, Chain)> = Vec::new();
     for candidate in candidates {
-        if !kept
+        if !distinct
             .iter()
             .any(|(_, existing)| existing.conflicts(&candidate.1))
         {
-            kept.push(candidate);
+            distinct.push(candidate);
         }
     }
-    let mut chains: Vec<Chain> = kept.iter().map(|(_, chain)| chain.clone()).collect();
+    let mut chains: Vec<Chain> = distinct.iter().map(|(_, chain)| chain.clone()).collect();
     if !is_tls {
         return chains;
     }
@@ -67,7 +67,7 @@ pub fn chains(
                 owners.permits(view, namespace, name, port)
             }
         };
-        let matching = kept
+        let matching = distinct
             .iter()
             .filter_map(|(receiver, chain)| Some((specificity(chain, name)?, receiver)));
         let Some((best, receiver)) = matching.max_by_key(|(specificity, _)| *specificity) else {
@@ -96,9 +96,9 @@ pub fn chains(
     chains
 }
 
-/// Returns the owned hosts that need an empty virtual host. `receivers` maps each virtual host to the namespaces that
-/// have routes in it.
-pub fn hosts_to_close<'a>(
+/// Returns the owned hosts that need an empty virtual host, which keeps their requests from matching another
+/// namespace's wildcard. `receivers` maps each virtual host to the namespaces that have routes in it.
+pub fn hosts_to_isolate<'a>(
     view: &'a View,
     owners: &'a GatewayOwners,
     port: u32,

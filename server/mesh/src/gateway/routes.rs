@@ -116,9 +116,9 @@ pub fn routes(
         };
         for (host, built) in ingress::hosts(&context, &owners, server.port) {
             let Host {
-                deep_subdomain_routes: below,
+                deep_subdomain_routes: subdomain_routes,
                 mut routes,
-                blocking_len: guarded,
+                blocking_len: blocking_count,
                 namespaces,
             } = built;
             receivers
@@ -127,16 +127,16 @@ pub fn routes(
                 .extend(namespaces);
             let is_new = !hosts.contains_key(&host);
             let vhost = hosts.entry(host.clone());
-            // A VirtualService wildcard matches subdomains at any depth, so these routes are needed only for a new
-            // virtual host.
+            // The deep subdomain routes are needed only if no VirtualService has created this virtual host, because a
+            // VirtualService wildcard matches subdomains at any depth.
             let vhost = vhost.or_insert_with(|| pb::VirtualHost {
-                routes: below,
+                routes: subdomain_routes,
                 metadata: routes.first().and_then(|it| it.metadata.clone()),
                 ..virtual_host(&host, server.number)
             });
             if !is_new {
                 // Put blocking routes first, so that no VirtualService route can expose a blocked path.
-                vhost.routes.splice(0..0, routes.drain(..guarded));
+                vhost.routes.splice(0..0, routes.drain(..blocking_count));
             }
             vhost.routes.extend(routes);
         }
@@ -153,9 +153,9 @@ pub fn routes(
         vhost.routes.extend(routes);
     }
     if let Some(server) = servers.first() {
-        for host in isolation::hosts_to_close(view, &owners, server.port, &receivers) {
-            let closed = || virtual_host(host, server.number);
-            hosts.entry(host.to_owned()).or_insert_with(closed);
+        for host in isolation::hosts_to_isolate(view, &owners, server.port, &receivers) {
+            let empty_host = || virtual_host(host, server.number);
+            hosts.entry(host.to_owned()).or_insert_with(empty_host);
         }
     }
     let mut hosts: Vec<pb::VirtualHost> = hosts.into_values().collect();

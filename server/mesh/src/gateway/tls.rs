@@ -3,7 +3,7 @@
 use trireme_model::istio::{ServerTlsMode, ServerTlsSettings, TlsProtocol};
 
 use crate::ObjectKey;
-use crate::cluster::transport::{TLS_SOCKET, file, named, san, secret, socket};
+use crate::cluster::transport::{TLS_SOCKET, file, san, sds_config, secret, socket};
 use crate::mtls;
 use crate::proto::{boolean, core, tls};
 use crate::secret::CA_SECRET_SUFFIX;
@@ -28,7 +28,7 @@ pub fn with_certificate(secret: &ObjectKey, http: bool) -> core::TransportSocket
             ..tls::TlsParameters::default()
         }),
         alpn_protocols: protocols(http),
-        tls_certificate_sds_secret_configs: vec![named(secret_name(secret))],
+        tls_certificate_sds_secret_configs: vec![sds_config(secret_name(secret))],
         ..tls::CommonTlsContext::default()
     };
     finish(common, false)
@@ -109,7 +109,7 @@ pub fn downstream(
         Some(name) => {
             let ca_name = match settings.ca_cert_credential_name.as_str() {
                 "" => format!("{name}{CA_SECRET_SUFFIX}"),
-                named => named.to_owned(),
+                configured_name => configured_name.to_owned(),
             };
             ValidationContextType::CombinedValidationContext(CombinedCertificateValidationContext {
                 default_validation_context: Some(validation),

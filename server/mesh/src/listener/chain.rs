@@ -84,8 +84,8 @@ impl Chain {
 /// Returns the TLS and HTTP inspectors that are needed to select among the chains.
 pub fn listener_filters(chains: &[Chain]) -> Vec<pb::ListenerFilter> {
     let mut filters = Vec::new();
-    let of_tls = |it: &Chain| !it.server_names.is_empty() || it.tls.is_some();
-    if chains.iter().any(of_tls) {
+    let matches_on_tls = |it: &Chain| !it.server_names.is_empty() || it.tls.is_some();
+    if chains.iter().any(matches_on_tls) {
         filters.push(tls_inspector());
     }
     if chains.iter().any(|it| it.plain_http) {

@@ -44,7 +44,7 @@ fn virtual_inbound(view: &View, workload: &Workload, ports: &[InboundPort]) -> p
             ..Chain::default()
         },
     ];
-    let unnamed = PortFilters {
+    let undeclared = PortFilters {
         name: "virtualInbound-catchall-http".to_owned(),
         port: None,
         http: Some(vec![http(&passthrough_manager(view, workload))]),
@@ -56,12 +56,12 @@ fn virtual_inbound(view: &View, workload: &Workload, ports: &[InboundPort]) -> p
         )),
         metadata: None,
     };
-    let general = mode(view, workload, 0);
-    chains.extend(unnamed.chains(view, general));
+    let default_mode = mode(view, workload, 0);
+    chains.extend(undeclared.chains(view, default_mode));
     for port in ports.iter().filter(|it| it.bind.is_none()) {
         chains.extend(port_chains(view, workload, port));
     }
-    let rest = Chain {
+    let default_chain = Chain {
         name: VIRTUAL_INBOUND.to_owned(),
         filters: network_filters(
             view,
@@ -84,7 +84,7 @@ fn virtual_inbound(view: &View, workload: &Workload, ports: &[InboundPort]) -> p
     listener.listener_filters.push(inspector(&chains));
     listener.listener_filters_timeout = detection_timeout(&view.mesh);
     listener.filter_chains = chains.into_iter().map(Chain::build).collect();
-    listener.default_filter_chain = (general != Mode::Strict).then(|| rest.build());
+    listener.default_filter_chain = (default_mode != Mode::Strict).then(|| default_chain.build());
     listener
 }
 
@@ -145,8 +145,8 @@ impl PortFilters {
             ..chain(filters)
         }));
         // Other traffic to undeclared ports is handled by the listener's default filter chain.
-        let bytes = self.tcp.iter().filter(|_| self.port.is_some());
-        chains.extend(bytes.map(|filters| chain(filters)));
+        let tcp_filters = self.tcp.iter().filter(|_| self.port.is_some());
+        chains.extend(tcp_filters.map(|filters| chain(filters)));
         chains
     }
 }
@@ -158,10 +158,10 @@ fn inspector(chains: &[Chain]) -> pb::ListenerFilter {
     declared_ports.sort_unstable();
     declared_ports.dedup();
     declared_ports.retain(|port| {
-        let mut of_port = chains
+        let mut on_port = chains
             .iter()
             .filter(|it| it.destination_port == Some(*port));
-        !of_port.any(|it| it.plain_http)
+        !on_port.any(|it| it.plain_http)
     });
     let mut rules: Vec<pb::ListenerFilterChainMatchPredicate> = declared_ports
         .into_iter()
@@ -221,18 +221,18 @@ fn port_chains(view: &View, workload: &Workload, port: &InboundPort) -> Vec<Chai
         },
     };
     let treatment = port.protocol.treatment();
-    let bytes = single(view, &cluster::inbound_name(port.number));
+    let tcp_filters = single(view, &cluster::inbound_name(port.number));
     let tcp_port = TcpPort {
         port: port.number,
         detects_http: treatment == Treatment::Auto,
     };
-    let bytes = network_filters(view, workload, tcp_port, bytes);
+    let tcp_filters = network_filters(view, workload, tcp_port, tcp_filters);
     let port_filters = PortFilters {
         name: name(ANY_ADDRESS, port.number),
         port: Some(port.number),
         http: matches!(treatment, Treatment::Http | Treatment::Auto)
             .then(|| vec![http(&port_manager(view, workload, port))]),
-        tcp: matches!(treatment, Treatment::Tcp | Treatment::Auto).then_some(bytes),
+        tcp: matches!(treatment, Treatment::Tcp | Treatment::Auto).then_some(tcp_filters),
         metadata,
     };
     if transport_socket.is_none() {

@@ -39,8 +39,8 @@ struct ListenerEntry {
     bound: bool,
     protocol: ListenerProtocol,
     chains: Vec<Chain>,
-    /// True if the listener was defined by a Sidecar egress listener with an explicit port. Nothing more can be added
-    /// to it.
+    /// True if the listener was defined by an earlier Sidecar egress listener, so that later egress listeners cannot
+    /// add filter chains to it.
     locked: bool,
 }
 
@@ -52,8 +52,8 @@ pub fn outbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource
     let mut entries = Entries::new();
     for egress in &scope.egress {
         match &egress.port {
-            Some(_) => explicit(view, scope, workload, egress, &gateways, &mut entries),
-            None => every_port(view, scope, workload, egress, &gateways, &mut entries),
+            Some(_) => add_explicit_port(view, scope, workload, egress, &gateways, &mut entries),
+            None => add_service_ports(view, scope, workload, egress, &gateways, &mut entries),
         }
     }
     let mut listeners = vec![virtual_outbound(view, scope)];
@@ -103,7 +103,7 @@ fn is_entry_without_selector(service: &Service) -> bool {
 }
 
 /// Adds a Sidecar egress listener with an explicit port. All of its hosts are reached through that port.
-fn explicit(
+fn add_explicit_port(
     view: &View,
     scope: &Scope,
     workload: &Workload,
@@ -118,8 +118,8 @@ fn explicit(
         (bind, _) => Some(bind.to_owned()),
     };
     for service in oldest_first(egress) {
-        let own = service.port(listener.number);
-        let Some(port) = own.or_else(|| service.ports.first()) else {
+        let same_port = service.port(listener.number);
+        let Some(port) = same_port.or_else(|| service.ports.first()) else {
             continue;
         };
         let service_port = ServicePort {
@@ -146,7 +146,7 @@ fn explicit(
     }
 }
 
-fn every_port(
+fn add_service_ports(
     view: &View,
     scope: &Scope,
     workload: &Workload,
@@ -174,7 +174,8 @@ fn every_port(
                 true => endpoints(view, service, port),
                 false => Vec::new(),
             };
-            let whole = !by_pod || (found.is_empty() && is_entry_without_selector(service));
+            let needs_service_listener =
+                !by_pod || (found.is_empty() && is_entry_without_selector(service));
             let each = found
                 .iter()
                 .filter(|it| it.address.parse::<IpAddr>().is_ok())
@@ -195,7 +196,11 @@ fn every_port(
                 .get(1)
                 .filter(|_| by_address && service.families.len() > 1);
             let each = each.chain(second.cloned().map(Some));
-            for bind in whole.then_some(None).into_iter().chain(each) {
+            for bind in needs_service_listener
+                .then_some(None)
+                .into_iter()
+                .chain(each)
+            {
                 add(
                     view,
                     scope,
@@ -276,7 +281,7 @@ fn add(
     if treatment != Treatment::Http {
         chains.extend(tcp_chains(&context, routings, &bind, &service_port));
     }
-    let wants_http = match (treatment, existing) {
+    let needs_http = match (treatment, existing) {
         // The existing listener already handles HTTP.
         (Treatment::Http, Some(ListenerProtocol::Http | ListenerProtocol::Either)) => return,
         (Treatment::Http, _) => true,
@@ -284,7 +289,7 @@ fn add(
         (Treatment::Auto, _) => true,
         _ => false,
     };
-    if wants_http {
+    if needs_http {
         let dedicated = treatment == Treatment::Auto && bind != ANY_ADDRESS;
         let rds = match dedicated {
             true => format!("{}:{}", service_port.service.host, service_port.number),
@@ -376,16 +381,16 @@ fn build(view: &View, scope: &Scope, entry: ListenerEntry) -> pb::Listener {
         true => detection_timeout(&view.mesh),
         false => no_timeout(),
     };
-    let mut rest = None;
+    let mut default_chain = None;
     for chain in entry.chains {
         match chain.is_match_all() {
-            true => rest = Some(chain.build()),
+            true => default_chain = Some(chain.build()),
             false => listener.filter_chains.push(chain.build()),
         }
     }
-    match (rest, listener.filter_chains.is_empty()) {
+    match (default_chain, listener.filter_chains.is_empty()) {
         (Some(only), true) => listener.filter_chains.push(only),
-        (Some(rest), false) => listener.default_filter_chain = Some(rest),
+        (Some(default_chain), false) => listener.default_filter_chain = Some(default_chain),
         (None, _) => {
             let chain = Chain {
                 name: "PassthroughFilterChain".to_owned(),
@@ -407,18 +412,18 @@ fn virtual_outbound(view: &View, scope: &Scope) -> pb::Listener {
     );
     listener.use_original_dst = boolean(true);
     // A connection to the proxy's own port would loop forever.
-    let own = Chain {
+    let loop_guard = Chain {
         name: "virtualOutbound-trafficloop".to_owned(),
         destination_port: Some(OUTBOUND_PORT),
         filters: vec![single(view, BLACK_HOLE)],
         ..Chain::default()
     };
-    let rest = Chain {
+    let default_chain = Chain {
         name: "virtualOutbound-catchall-tcp".to_owned(),
         filters: vec![single(view, &fallthrough(scope, OUTBOUND_PORT))],
         ..Chain::default()
     };
-    listener.filter_chains = vec![own.build()];
-    listener.default_filter_chain = Some(rest.build());
+    listener.filter_chains = vec![loop_guard.build()];
+    listener.default_filter_chain = Some(default_chain.build());
     listener
 }

@@ -97,7 +97,7 @@ fn sni_chains(
                         false => matched.destination_subnets.clone(),
                     },
                     filters: vec![tcp::weighted(context, &route.route, &stat_prefix(routing))],
-                    metadata: caused_by(&routing.reference),
+                    metadata: source_metadata(&routing.reference),
                     ..Chain::default()
                 };
                 if !chains.iter().any(|existing| existing.conflicts(&chain)) {
@@ -117,7 +117,7 @@ fn sni_chains(
             destinations: service_port.destinations.clone(),
             filters: vec![default_tcp_proxy(context, service_port)],
             metadata: crate::cluster::service_reference(service_port.service)
-                .and_then(|reference| caused_by(&reference)),
+                .and_then(|reference| source_metadata(&reference)),
             ..Chain::default()
         });
     }
@@ -164,7 +164,7 @@ fn address_chains(
                     false => subnets,
                 },
                 filters: vec![tcp::weighted(context, &route.route, &stat_prefix(routing))],
-                metadata: caused_by(&routing.reference),
+                metadata: source_metadata(&routing.reference),
                 ..Chain::default()
             });
             if is_catch_all {
@@ -176,7 +176,7 @@ fn address_chains(
         destinations: service_port.destinations.clone(),
         filters: vec![default_tcp_proxy(context, service_port)],
         metadata: crate::cluster::service_reference(service_port.service)
-            .and_then(|reference| caused_by(&reference)),
+            .and_then(|reference| source_metadata(&reference)),
         ..Chain::default()
     });
     chains
@@ -200,7 +200,7 @@ fn stat_prefix(routing: &Routing) -> String {
     format!("{}.{}", routing.key.name, routing.key.namespace)
 }
 
-fn caused_by(reference: &str) -> Option<core::Metadata> {
+fn source_metadata(reference: &str) -> Option<core::Metadata> {
     let mut metadata = None;
     trireme_xds::metadata::set_object(&mut metadata, reference);
     metadata

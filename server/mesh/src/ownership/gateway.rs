@@ -110,7 +110,8 @@ impl<'a> Collector<'a> {
                 }
             }
             for host in ingress.tls().flat_map(|it| it.hosts.iter().flatten()) {
-                // Namespaces often have copies of one wildcard certificate, each for its own hosts.
+                // A certificate for a wildcard does not reserve its subdomains, because several namespaces often hold
+                // copies of one wildcard certificate, each for its own hosts.
                 self.claims.push(Claim {
                     reserves_subdomains: false,
                     ..claim(&claimant, host.clone(), claimant.rank(host, None, None))
@@ -136,7 +137,7 @@ impl<'a> Collector<'a> {
             rank: server.hosts.iter().map(|(_, host)| rank_of(host)).min()?,
         });
         let mut admitted = BTreeSet::new();
-        for (within, written) in &server.hosts {
+        for (host_namespace, written) in &server.hosts {
             let rank = rank_of(written);
             let host = if traffic == Traffic::Tcp {
                 "*"
@@ -144,15 +145,17 @@ impl<'a> Collector<'a> {
                 written
             };
             if server.occupies(host) {
-                let mut own = claim(&gateway, name(host, server.port), rank);
-                (own.is_route, own.reserves_subdomains) = (false, false);
-                own.order.1 = Rank::default();
-                own.shares.extend((within != "*").then(|| within.clone()));
-                self.claims.push(own);
+                let mut server_claim = claim(&gateway, name(host, server.port), rank);
+                (server_claim.is_route, server_claim.reserves_subdomains) = (false, false);
+                server_claim.order.1 = Rank::default();
+                server_claim
+                    .shares
+                    .extend((host_namespace != "*").then(|| host_namespace.clone()));
+                self.claims.push(server_claim);
             }
             let routes = match server.listener {
                 Some(_) => self.api_routes(server),
-                None => self.istio_routes(server, within, written, &mut admitted),
+                None => self.istio_routes(server, host_namespace, written, &mut admitted),
             };
             for mut route in routes {
                 let is_offered = route.name == name(host, server.port)
@@ -160,7 +163,8 @@ impl<'a> Collector<'a> {
                 route.order.0 = route.order.0.max(rank);
                 route.reserves_subdomains = !is_offered;
                 route.gateway_namespace = Some(key.namespace.clone());
-                route.is_invited = is_offered && (server.listener.is_some() || within != "*");
+                route.is_invited =
+                    is_offered && (server.listener.is_some() || host_namespace != "*");
                 if route.is_invited {
                     // Only the owner of a host may share it with other namespaces.
                     route.shares.clear();
@@ -196,7 +200,7 @@ impl<'a> Collector<'a> {
     fn istio_routes(
         &self,
         server: &Server,
-        within: &str,
+        host_namespace: &str,
         outer: &str,
         admitted: &mut BTreeSet<ObjectKey>,
     ) -> Vec<Claim> {
@@ -206,7 +210,8 @@ impl<'a> Collector<'a> {
             .get(&server.gateway)
             .into_iter()
             .flatten();
-        for (object, claimant) in bound.filter(|(it, _)| within == "*" || within == it.namespace())
+        for (object, claimant) in
+            bound.filter(|(it, _)| host_namespace == "*" || host_namespace == it.namespace())
         {
             let rank_of = |written: &str| claimant.rank(written, Some(&server.gateway), None);
             let mut add =
@@ -258,13 +263,18 @@ impl GatewayOwners {
         let privileged = vec![view.mesh.root_namespace.clone(), workload.namespace.clone()];
         // On ports 80 and 443, hostname-based routing takes precedence regardless of which claim came first.
         ports.sort_by_cached_key(|it| {
-            let is_usual = match it.shares_with {
+            let is_standard_port = match it.shares_with {
                 Some(Traffic::Http) => http.contains(&it.port),
                 Some(Traffic::Tls) => https.contains(&it.port),
                 _ => false,
             };
             let is_privileged = privileged.contains(&it.source.key.namespace);
-            (!is_privileged, !is_usual, it.rank, it.source.clone())
+            (
+                !is_privileged,
+                !is_standard_port,
+                it.rank,
+                it.source.clone(),
+            )
         });
         let mut displaced = BTreeMap::new();
         // For each port, the first use by each namespace and kind of traffic.
@@ -380,10 +390,10 @@ impl GatewayOwners {
         let violation = |offender: &Source, subject, reason| Violation {
             offender: offender.clone(),
             subject,
-            objection: reason,
+            reason,
             is_on_gateway: true,
         };
-        let of_hosts = self.claims.iter().filter_map(|it| {
+        let host_violations = self.claims.iter().filter_map(|it| {
             let reason = self.check(view, &it.source.key.namespace, &it.name).err()?;
             let host = if is_catch_all(&it.name) {
                 "*"
@@ -392,13 +402,13 @@ impl GatewayOwners {
             };
             Some(violation(&it.source, format!("host {host}"), reason))
         });
-        let of_ports = self.displaced.iter().map(|((source, port), owner)| {
+        let port_violations = self.displaced.iter().map(|((source, port), owner)| {
             violation(
                 source,
                 format!("target port {port}"),
                 DenialReason::OwnedBy(owner.clone()),
             )
         });
-        of_hosts.chain(of_ports).collect()
+        host_violations.chain(port_violations).collect()
     }
 }

@@ -127,8 +127,8 @@ impl MeshOwners {
             return Ok(());
         };
         for (host, services) in view.registry.all() {
-            let of_kubernetes = services.iter().filter(|it| it.origin == Origin::Kubernetes);
-            let mut addresses = of_kubernetes.flat_map(|it| &it.addresses);
+            let kubernetes_services = services.iter().filter(|it| it.origin == Origin::Kubernetes);
+            let mut addresses = kubernetes_services.flat_map(|it| &it.addresses);
             if addresses.any(|it| address_range(it).is_some_and(|it| it.overlaps(&range))) {
                 assignment(view, namespace, host)
                     .or_else(|| check_service_host(view, namespace, host))
@@ -215,12 +215,12 @@ fn check(view: &View, namespace: &str, host: &str) -> Result<(), DenialReason> {
         return Err(DenialReason::TooBroad);
     }
     if host::is_wildcard(host) {
-        for below in owners
+        for covered in owners
             .ingress_hosts
             .iter()
             .filter(|it| host::covers(host, it))
         {
-            owners.external.check(namespace, below)?;
+            owners.external.check(namespace, covered)?;
         }
     }
     owners.external.check(namespace, host)
@@ -238,7 +238,8 @@ pub fn may_route(view: &View, namespace: &str, client: &str, host: &str) -> bool
 }
 
 /// Returns true if the client namespace's own VirtualService for `host` takes precedence over those of other
-/// namespaces. Such a VirtualService has no effect elsewhere, so age does not decide.
+/// namespaces. This is the case if that namespace does not own the host: its VirtualService then affects only its own
+/// clients, so it wins regardless of age.
 pub fn prefers_own_route(view: &View, client: &str, host: &str) -> bool {
     view.ownership.is_enforced && check(view, client, host).is_err()
 }
@@ -273,7 +274,7 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
         found.insert(Violation {
             offender: offender.clone(),
             subject,
-            objection: reason,
+            reason,
             is_on_gateway: false,
         });
     };

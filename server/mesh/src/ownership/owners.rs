@@ -12,8 +12,8 @@ pub struct Claim {
     pub source: Source,
     /// A host, a wildcard, or `*:PORT` for all requests to a port that match no other name.
     pub name: String,
-    /// Sort key: when the claim took effect, then when the object itself made it, which can be before its Gateway
-    /// existed.
+    /// Sort key. The first rank is when the claim took effect. The second is when the object itself claimed the name,
+    /// which is earlier if the object predates its Gateway.
     pub order: (Rank, Rank),
     /// True for a route, which receives the traffic. False for a Gateway server, which only accepts it.
     pub is_route: bool,
@@ -73,9 +73,11 @@ fn closest<'a, T>(
     entries.get(name).or_else(|| {
         // Wildcards sort before every letter and digit.
         let wildcards = entries.iter().take_while(|(it, _)| host::is_wildcard(it));
-        let above = wildcards
+        let covering = wildcards
             .filter(|(it, entry)| !is_catch_all(it) && host::covers(it, name) && covers(entry));
-        above.max_by_key(|(it, _)| it.len()).map(|(_, entry)| entry)
+        covering
+            .max_by_key(|(it, _)| it.len())
+            .map(|(_, entry)| entry)
     })
 }
 

@@ -10,8 +10,8 @@ use trireme_model::istio::{
 use super::{matching, policy};
 use crate::cluster;
 use crate::proto::{
-    all, boolean, core, duration, matcher, no_timeout, regex, route as pb, runtime_share, share,
-    uint,
+    boolean, core, duration, fractional_percent, hundred_percent, matcher, no_timeout, regex,
+    route as pb, runtime_fraction, uint,
 };
 use crate::routing::Routing;
 use crate::scope::Scope;
@@ -35,9 +35,9 @@ pub struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Calls `make` with an empty context, for generating an object's routes in isolation.
-    pub fn isolated<T>(view: &View, make: impl FnOnce(&Context<'_>) -> T) -> T {
-        make(&Context {
+    /// Calls `generate` with an empty context, for generating an object's routes in isolation.
+    pub fn isolated<T>(view: &View, generate: impl FnOnce(&Context<'_>) -> T) -> T {
+        generate(&Context {
             view,
             scope: &Scope::empty(),
             workload: &Workload::router("", Default::default()),
@@ -122,7 +122,7 @@ pub fn translate(
     if let Some(headers) = &http.headers {
         let changes = HeaderChanges::of(headers);
         authority.clone_from(&changes.authority);
-        changes.onto_route(&mut route);
+        changes.apply_to(&mut route);
     }
     route.action = if let Some(redirect) = &http.redirect {
         policy::redirect(redirect, context.port, context.tls).map(pb::route::Action::Redirect)
@@ -200,14 +200,14 @@ fn destinations(
                     action.host_rewrite_specifier =
                         Some(HostRewriteSpecifier::HostRewriteLiteral(host.clone()));
                 }
-                changes.onto_route(route);
+                changes.apply_to(route);
             }
             let hash = hash_of(&single.destination, context);
             action.hash_policy = hash.as_ref().and_then(policy::hash).into_iter().collect();
             hash.is_some()
         }
-        several => {
-            weighted(&mut action, several, context);
+        destinations_by_weight => {
+            weighted(&mut action, destinations_by_weight, context);
             false
         }
     };
@@ -219,10 +219,14 @@ fn destinations(
     action
 }
 
-fn weighted(action: &mut pb::RouteAction, several: &[HttpRouteDestination], context: &Context<'_>) {
+fn weighted(
+    action: &mut pb::RouteAction,
+    destinations_by_weight: &[HttpRouteDestination],
+    context: &Context<'_>,
+) {
     use pb::weighted_cluster::{ClusterWeight, cluster_weight};
     let mut clusters = Vec::new();
-    for one in several {
+    for one in destinations_by_weight {
         let Ok(weight @ 1..) = u32::try_from(one.weight) else {
             continue;
         };
@@ -248,7 +252,8 @@ fn weighted(action: &mut pb::RouteAction, several: &[HttpRouteDestination], cont
         clusters.push(cluster);
     }
     if clusters.is_empty() {
-        // Envoy rejects an empty list of weighted clusters, and with it all routes of the port.
+        // Envoy rejects an empty list of weighted clusters, which would invalidate all routes of the port. Use the
+        // black hole cluster instead.
         action.cluster_specifier = Some(ClusterSpecifier::Cluster(cluster::BLACK_HOLE.to_owned()));
         return;
     }
@@ -268,12 +273,12 @@ fn mirrors(http: &HttpRoute, context: &Context<'_>) -> Vec<pb::route_action::Req
     for (to, percentage) in old.into_iter().chain(new) {
         let share = match percentage {
             Some(percentage) if percentage.value <= 0.0 => continue,
-            Some(percentage) => share(percentage),
-            None => all(),
+            Some(percentage) => fractional_percent(percentage),
+            None => hundred_percent(),
         };
         policies.push(pb::route_action::RequestMirrorPolicy {
             cluster: destination_cluster(to, context),
-            runtime_fraction: runtime_share(share),
+            runtime_fraction: runtime_fraction(share),
             trace_sampled: boolean(false),
             ..pb::route_action::RequestMirrorPolicy::default()
         });
@@ -300,11 +305,15 @@ fn service_of<'a>(destination: &Destination, context: &'a Context<'_>) -> Option
         .map(|it| it.as_ref())
 }
 
-fn destination_port(destination: &Destination, service: Option<&Service>, otherwise: u32) -> u32 {
+fn destination_port(
+    destination: &Destination,
+    service: Option<&Service>,
+    listener_port: u32,
+) -> u32 {
     match (&destination.port, service.map(|it| it.ports.as_slice())) {
         (Some(port), _) => port.number,
         (None, Some([single])) => single.number,
-        (None, _) => otherwise,
+        (None, _) => listener_port,
     }
 }
 
@@ -458,7 +467,7 @@ impl HeaderChanges {
         changes
     }
 
-    fn onto_route(self, route: &mut pb::Route) {
+    fn apply_to(self, route: &mut pb::Route) {
         route.request_headers_to_add.extend(self.request_add);
         route.request_headers_to_remove.extend(self.request_remove);
         route.response_headers_to_add.extend(self.response_add);

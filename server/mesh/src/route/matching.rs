@@ -31,8 +31,8 @@ pub fn is_catch_all(matched: &pb::RouteMatch) -> bool {
         && matched.dynamic_metadata.is_empty()
 }
 
-/// Returns true if the match applies to one of these gateways or, if it names none, to a client with this namespace and
-/// labels.
+/// Returns true if the match applies to one of these gateways or, if it lists no gateways, to a client with this
+/// namespace and labels.
 pub fn source_matches(
     matched: &HttpMatchRequest,
     labels: &BTreeMap<String, String>,
@@ -97,13 +97,13 @@ pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
     out
 }
 
-/// Builds a matcher for a pseudo-header that names a JWT claim. Returns `None` for an ordinary header name.
+/// Builds a matcher for a pseudo-header that refers to a JWT claim. Returns `None` for an ordinary header name.
 fn claim(name: &str, value: &StringMatch, invert: bool) -> Option<matcher::MetadataMatcher> {
     let path = claim_of_header(name)?;
-    let wanted = string_match(value).unwrap_or_else(|| wildcard_match("*"));
+    let expected = string_match(value).unwrap_or_else(|| wildcard_match("*"));
     Some(matcher::MetadataMatcher {
         invert,
-        ..claims::claim(&path, wanted)
+        ..claims::claim(&path, expected)
     })
 }
 

@@ -7,7 +7,8 @@ use trireme_model::istio::{
 };
 
 use crate::proto::{
-    all, boolean, core, duration, extensions, route as pb, runtime_share, share, string_match, uint,
+    boolean, core, duration, extensions, fractional_percent, hundred_percent, route as pb,
+    runtime_fraction, string_match, uint,
 };
 
 use crate::app_unreachable;
@@ -119,7 +120,11 @@ fn retry_on(text: &str) -> (String, Vec<u32>) {
 pub fn fault(fault: &HttpFaultInjection) -> Option<fault_filter::HttpFault> {
     let delay = fault.delay.as_ref().and_then(|it| {
         Some(delay::FaultDelay {
-            percentage: Some(it.percentage.as_ref().map_or_else(all, share)),
+            percentage: Some(
+                it.percentage
+                    .as_ref()
+                    .map_or_else(hundred_percent, fractional_percent),
+            ),
             fault_delay_secifier: Some(delay::fault_delay::FaultDelaySecifier::FixedDelay(
                 duration(it.fixed_delay?)?,
             )),
@@ -133,7 +138,11 @@ pub fn fault(fault: &HttpFaultInjection) -> Option<fault_filter::HttpFault> {
             (None, None) => return None,
         };
         Some(fault_filter::FaultAbort {
-            percentage: Some(it.percentage.as_ref().map_or_else(all, share)),
+            percentage: Some(
+                it.percentage
+                    .as_ref()
+                    .map_or_else(hundred_percent, fractional_percent),
+            ),
             error_type: Some(error),
             ..fault_filter::FaultAbort::default()
         })
@@ -156,7 +165,7 @@ pub fn cors(cors: &CorsPolicy) -> cors_filter::CorsPolicy {
             .map(|it| it.as_secs().to_string())
             .unwrap_or_default(),
         allow_credentials: cors.allow_credentials.and_then(boolean),
-        filter_enabled: runtime_share(all()),
+        filter_enabled: runtime_fraction(hundred_percent()),
         forward_not_matching_preflights: boolean(
             cors.unmatched_preflights != UnmatchedPreflights::Ignore,
         ),

@@ -50,8 +50,8 @@ impl View {
 
     /// Returns true if workloads are issued certificates and can authenticate each other.
     pub fn issues_identities(&self) -> bool {
-        // The built-in CA is deleted only after the plug-in CA is in use, but a rewritten `cacerts` Secret briefly
-        // lacks the annotation.
+        // If only the plug-in CA exists, it is in use even without the annotation: the built-in CA is deleted only
+        // after the plug-in CA is in use, but a rewritten `cacerts` Secret briefly lacks the annotation.
         let is_replaced = self.cas.keys().eq([PLUG_IN_CA_SECRET]);
         is_replaced || self.cas.values().any(|it| it.in_use)
     }
@@ -75,20 +75,23 @@ impl View {
             })
         };
         let state = |view: &View| (view.signing_ca().is_some(), view.issues_identities());
-        let (had, before) = (state(self), self.cas.get(name).cloned());
+        let (state_before, before) = (state(self), self.cas.get(name).cloned());
         match read() {
             Some(ca) => drop(self.cas.insert(name.to_owned(), ca)),
             None => drop(self.cas.remove(name)),
         }
-        let has = state(self);
+        let state_after = state(self);
         Invalidation {
-            types: match (before.as_ref() == self.cas.get(name), had == has) {
+            types: match (
+                before.as_ref() == self.cas.get(name),
+                state_before == state_after,
+            ) {
                 (true, _) => Types::NONE,
                 (false, true) => Types::SECRETS,
                 // Whether a CA exists and is in use determines if mTLS is enabled, which affects every resource type.
                 (false, false) => Types::ALL,
             },
-            conditions: had != has,
+            conditions: state_before != state_after,
             ..Invalidation::default()
         }
     }

@@ -9,7 +9,7 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 
 use super::ingress::GATEWAY_TYPES;
-use super::{MeshError, Typed, View, changed, read};
+use super::{MeshError, Typed, View, read, store_object};
 use crate::invalidation::Invalidation;
 
 /// Annotation on generated objects that holds a digest of their desired state.
@@ -25,7 +25,7 @@ pub struct GatewayApi {
     tls_routes: Typed<Route>,
     /// All Deployments, Services and ServiceAccounts, for detecting name conflicts. The full object is kept only if it
     /// was generated for a Gateway.
-    pub parts: BTreeMap<(Kind, ObjectKey), Option<Value>>,
+    pub objects: BTreeMap<(Kind, ObjectKey), Option<Value>>,
     /// The external addresses of each Service of type LoadBalancer.
     pub load_balancers: BTreeMap<ObjectKey, Vec<String>>,
 }
@@ -51,8 +51,8 @@ impl GatewayApi {
                 .listeners
                 .iter()
                 .filter_map(|it| it.tls.as_ref());
-            let mut named = tls.flat_map(|it| &it.certificate_refs);
-            named.any(|it| {
+            let mut references = tls.flat_map(|it| &it.certificate_refs);
+            references.any(|it| {
                 it.name == secret.name && it.namespace_or(gateway.namespace()) == secret.namespace
             })
         })
@@ -65,12 +65,12 @@ impl GatewayApi {
         value: Option<Value>,
     ) -> Result<Invalidation, MeshError> {
         let changed = match kind.kind() {
-            "GatewayClass" => changed(&mut self.classes, key, read(kind, key, value)?),
-            "Gateway" => changed(&mut self.gateways, key, read(kind, key, value)?),
-            "ReferenceGrant" => changed(&mut self.grants, key, read(kind, key, value)?),
-            "HTTPRoute" => changed(&mut self.http_routes, key, read(kind, key, value)?),
-            "GRPCRoute" => changed(&mut self.grpc_routes, key, read(kind, key, value)?),
-            "TLSRoute" => changed(&mut self.tls_routes, key, read(kind, key, value)?),
+            "GatewayClass" => store_object(&mut self.classes, key, read(kind, key, value)?),
+            "Gateway" => store_object(&mut self.gateways, key, read(kind, key, value)?),
+            "ReferenceGrant" => store_object(&mut self.grants, key, read(kind, key, value)?),
+            "HTTPRoute" => store_object(&mut self.http_routes, key, read(kind, key, value)?),
+            "GRPCRoute" => store_object(&mut self.grpc_routes, key, read(kind, key, value)?),
+            "TLSRoute" => store_object(&mut self.tls_routes, key, read(kind, key, value)?),
             _ => false,
         };
         // Always recompute conditions, because `observedGeneration` must follow any change to the spec.
@@ -82,7 +82,7 @@ impl GatewayApi {
 
     /// Records a Service, Deployment or ServiceAccount and ignores other kinds. Returns true if the change may affect a
     /// Gateway's status.
-    pub(super) fn update_part(
+    pub(super) fn update_object(
         &mut self,
         kind: &Kind,
         key: &ObjectKey,
@@ -94,25 +94,26 @@ impl GatewayApi {
         if kind == kinds::SERVICE {
             self.load_balancers.remove(key);
             if let Some(service) = value.filter(|it| it["spec"]["type"] == "LoadBalancer") {
-                let points = service["status"]["loadBalancer"]["ingress"]
+                let addresses = service["status"]["loadBalancer"]["ingress"]
                     .as_array()
                     .into_iter()
                     .flatten();
-                let points = points.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str()));
+                let addresses =
+                    addresses.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str()));
                 self.load_balancers
-                    .insert(key.clone(), points.map(str::to_owned).collect());
+                    .insert(key.clone(), addresses.map(str::to_owned).collect());
             }
         }
         let slot = (kind.clone(), key.clone());
-        let before = self.parts.remove(&slot);
+        let before = self.objects.remove(&slot);
         let after = value.map(|it| {
             let metadata = &it["metadata"];
-            let is_ours = metadata["annotations"][DIGEST_ANNOTATION].is_string()
+            let is_generated = metadata["annotations"][DIGEST_ANNOTATION].is_string()
                 && metadata["ownerReferences"][0]["kind"] == "Gateway";
-            is_ours.then(|| it.clone())
+            is_generated.then(|| it.clone())
         });
         let differs = before != after || kind == kinds::SERVICE;
-        self.parts.extend(after.map(|it| (slot, it)));
+        self.objects.extend(after.map(|it| (slot, it)));
         differs && !self.gateways.is_empty()
     }
 }

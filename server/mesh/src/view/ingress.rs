@@ -6,7 +6,7 @@ use trireme_controllers::ObjectKey;
 use trireme_model::ingress::classes::Class;
 use trireme_model::kinds::DEFAULT_INGRESS_CLASS_ANNOTATION;
 
-use super::{ConfigEq, Credential, View, changed};
+use super::{ConfigEq, Credential, View, store_object};
 use crate::invalidation::{Invalidation, Types};
 use crate::mesh_config::NAMESPACE;
 
@@ -25,11 +25,11 @@ impl ConfigEq for networking::Ingress {
 }
 
 fn to_ingress_address(
-    of_service: &core::LoadBalancerIngress,
+    service_address: &core::LoadBalancerIngress,
 ) -> networking::IngressLoadBalancerIngress {
     networking::IngressLoadBalancerIngress {
-        ip: of_service.ip.clone(),
-        hostname: of_service.hostname.clone(),
+        ip: service_address.ip.clone(),
+        hostname: service_address.hostname.clone(),
         ports: None,
     }
 }
@@ -46,7 +46,7 @@ impl View {
     ) -> Invalidation {
         let status = |view: &View| view.ingresses.get(key).and_then(|it| it.status.clone());
         let before = status(self);
-        let changed = changed(&mut self.ingresses, key, ingress);
+        let changed = store_object(&mut self.ingresses, key, ingress);
         Invalidation {
             types: if changed { GATEWAY_TYPES } else { Types::NONE },
             conditions: changed || before != status(self),
@@ -86,14 +86,14 @@ impl View {
             return false;
         }
         let status = service.and_then(|it| it.status.as_ref()?.load_balancer.as_ref());
-        let points = status.and_then(|it| it.ingress.as_ref());
-        let points: Vec<_> = points
+        let addresses = status.and_then(|it| it.ingress.as_ref());
+        let addresses: Vec<_> = addresses
             .into_iter()
             .flatten()
             .map(to_ingress_address)
             .collect();
-        let changed = self.ingress_addresses != points;
-        self.ingress_addresses = points;
+        let changed = self.ingress_addresses != addresses;
+        self.ingress_addresses = addresses;
         changed
     }
 

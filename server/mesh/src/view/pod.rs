@@ -62,8 +62,8 @@ impl Pod {
                 ports.entry(name.clone()).or_insert(number);
             }
         }
-        // Rely on the node's report instead of a label, because clients must not use mTLS to a pod that no proxy
-        // serves.
+        // Use the condition that the node reports instead of the ambient label, because clients must not use mTLS to a
+        // pod that no proxy serves yet.
         let is_ambient = ambient::is_redirected(pod);
         // The ambient proxy intercepts every port, so the annotations do not apply.
         let annotations = pod.metadata.annotations.as_ref().filter(|_| !is_ambient);
@@ -110,7 +110,7 @@ impl Pod {
     }
 
     /// Returns the locality from the pod's `istio-locality` label, which uses dots instead of slashes.
-    pub fn own_locality(&self) -> Option<Locality> {
+    pub fn locality_from_label(&self) -> Option<Locality> {
         let text = self.labels.get(LOCALITY_LABEL)?;
         Some(Locality::parse(&text.replace('.', "/")))
     }
@@ -135,11 +135,11 @@ fn has_sidecar(spec: &core::PodSpec) -> bool {
 /// Returns a workload's Istio canonical name and revision: from Istio's labels, or else from the `app.kubernetes.io`
 /// labels, or else from `app` and `version`.
 pub fn canonical(labels: &BTreeMap<String, String>, workload: &str) -> (String, String) {
-    let first = |names: [&str; 3], otherwise: &str| {
+    let first = |names: [&str; 3], default: &str| {
         let mut found = names.iter().filter_map(|name| labels.get(*name));
         found
             .next()
-            .map_or_else(|| otherwise.to_owned(), Clone::clone)
+            .map_or_else(|| default.to_owned(), Clone::clone)
     };
     (
         first(

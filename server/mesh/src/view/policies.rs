@@ -6,7 +6,7 @@ use trireme_controllers::ObjectKey;
 use trireme_model::istio::{Object, Targeted};
 use trireme_model::kinds::Kind;
 
-use super::{MeshError, Typed, View, changed, read, selects};
+use super::{MeshError, Typed, View, read, selects, store_object};
 use crate::gateway::api::ManagedGateway;
 use crate::invalidation::{Invalidation, Types};
 use crate::jwks::{CachedJwks, SECRET_TYPE};
@@ -58,7 +58,7 @@ impl View {
         macro_rules! keep {
             ($objects:ident, $types:expr) => {
                 Invalidation::when(
-                    changed(&mut self.$objects, key, read(kind, key, value)?),
+                    store_object(&mut self.$objects, key, read(kind, key, value)?),
                     $types,
                 )
             };
@@ -76,7 +76,8 @@ impl View {
         })
     }
 
-    /// Applies a change to a JWKS Secret. Returns `None` if the Secret is not one and was not one before.
+    /// Applies a change to a JWKS Secret. Returns `None` if the Secret is not a JWKS Secret, either before or after the
+    /// change.
     pub(super) fn update_jwks(
         &mut self,
         key: &ObjectKey,

@@ -14,8 +14,8 @@ pub struct Registry {
     /// The services for each host in order of precedence: Kubernetes Services before ServiceEntries, then oldest first.
     by_host: BTreeMap<String, Vec<Arc<Service>>>,
     /// Services that select pods or WorkloadEntries.
-    selecting: SelectorIndex,
-    /// The subset of `selecting` that comes from ServiceEntries.
+    services_selecting: SelectorIndex,
+    /// The services that select pods or WorkloadEntries and come from ServiceEntries.
     entries_selecting: SelectorIndex,
     /// The default visibility for services without `exportTo`.
     default_export_to: Vec<String>,
@@ -94,7 +94,7 @@ impl Registry {
         }
         for old in self.by_source.remove(&slot).unwrap_or_default() {
             remove(&mut self.by_host, &old.host, &old);
-            self.selecting.remove(&old);
+            self.services_selecting.remove(&old);
             self.entries_selecting.remove(&old);
         }
         let services: Vec<Arc<Service>> = services.into_iter().map(Arc::new).collect();
@@ -102,7 +102,7 @@ impl Registry {
             let same_host = self.by_host.entry(service.host.clone()).or_default();
             let index = same_host.partition_point(|other| rank(other) <= rank(service));
             same_host.insert(index, service.clone());
-            self.selecting.insert(service);
+            self.services_selecting.insert(service);
             if origin == Origin::ServiceEntry {
                 self.entries_selecting.insert(service);
             }
@@ -170,12 +170,12 @@ impl Registry {
     }
 
     /// Returns the services in a namespace whose selector matches the labels.
-    pub fn selecting(
+    pub fn services_selecting(
         &self,
         namespace: &str,
         labels: &BTreeMap<String, String>,
     ) -> Vec<&Arc<Service>> {
-        self.selecting.matching(namespace, labels)
+        self.services_selecting.matching(namespace, labels)
     }
 
     /// Returns the ServiceEntries in a namespace whose selector matches the labels.
@@ -195,8 +195,9 @@ fn pick_visible<'a>(
     is_permitted: &impl Fn(&Service) -> bool,
 ) -> Option<&'a Arc<Service>> {
     let is_visible = |it: &&Arc<Service>| it.visibility.includes(namespace) && is_permitted(it);
-    let own = services.iter().filter(|it| it.namespace == namespace);
-    own.clone()
+    let local = services.iter().filter(|it| it.namespace == namespace);
+    local
+        .clone()
         .find(is_visible)
         .or_else(|| services.iter().find(is_visible))
 }

@@ -17,8 +17,8 @@ fn chains(policies: &str) -> Vec<FilterChain> {
     let mesh = mesh(&format!("{BASE}\n---\n{policies}"));
     let server = workload("sidecar default app=reviews");
     let all = mesh.generate(&server, Kind::Listener, &Subscription::All);
-    let own = all.iter().find(|it| it.name == "virtualInbound");
-    match parse::resource(&own.expect("virtualInbound should exist").body)
+    let inbound = all.iter().find(|it| it.name == "virtualInbound");
+    match parse::resource(&inbound.expect("virtualInbound should exist").body)
         .expect("the proxy should accept the listener")
     {
         Parsed::Listener(listener) => {

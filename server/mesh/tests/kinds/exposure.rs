@@ -65,7 +65,7 @@ fn hosts_on_a_gateway_belong_to_the_first_claim() {
 
 #[test]
 fn access_control_annotations_are_recognised() {
-    let is = |text: &str| {
+    let is_restricting = |text: &str| {
         let (name, value) = text.split_once('=').unwrap_or((text, "x"));
         is_access_control(name, value)
     };
@@ -99,7 +99,7 @@ fn access_control_annotations_are_recognised() {
         "appgw.ingress.kubernetes.io/waf-policy-for-path",
         "zalando.org/skipper-filter",
     ] {
-        assert!(is(restricting), "{restricting}");
+        assert!(is_restricting(restricting), "{restricting}");
     }
     for harmless in [
         "kubernetes.io/ingress.class",
@@ -116,6 +116,6 @@ fn access_control_annotations_are_recognised() {
         "alb.ingress.kubernetes.io/scheme=internet-facing",
         "alb.ingress.kubernetes.io/ssl-policy",
     ] {
-        assert!(!is(harmless), "{harmless}");
+        assert!(!is_restricting(harmless), "{harmless}");
     }
 }

@@ -50,5 +50,5 @@ fn mesh_of(objects: &[Value]) -> Mesh {
 }
 
 fn cluster(yaml: &str) -> Mesh {
-    mesh_of(&objects(yaml).expect("admitted"))
+    mesh_of(&objects(yaml).expect("the objects should be admitted"))
 }

@@ -55,30 +55,30 @@ fn every_option_affects_configuration() {
         let map = json!({"metadata": {"name": "istio", "namespace": "istio-system"}, "data": {"mesh": options.to_string()}});
         mesh.update(kinds::CONFIG_MAP, Change::Upsert(map)).unwrap();
         let sent = ["web", "shop", "gate", "far"]
-            .map(|it| support::everything(&mesh, &workload(&mesh, it)));
+            .map(|it| support::all_resources(&mesh, &workload(&mesh, it)));
         (sent, mesh.view().mesh.certificate_lifetime())
     };
-    let whole = generate(&options);
-    all.retain(|(holder, name)| {
+    let with_all_options = generate(&options);
+    all.retain(|(parent, name)| {
         let mut without = options.clone();
         without
-            .pointer_mut(holder)
+            .pointer_mut(parent)
             .unwrap()
             .as_object_mut()
             .unwrap()
             .remove(name);
-        generate(&without) == whole
+        generate(&without) == with_all_options
     });
     assert!(all.is_empty(), "these options have no effect: {all:?}");
 }
 
 #[test]
 fn unsupported_options_are_reported() {
-    let mut unread = MeshConfig::unsupported_fields(
+    let mut unsupported = MeshConfig::unsupported_fields(
         "{enableTracing: true, ingressClass: a, defaultConfig: {concurrency: 2, proxyMetadata: {A: b}},
           extensionProviders: [{name: z, zipkin: {port: 1}}], tcpKeepalive: {probes: 1, probs: 2}}",
     );
-    unread.sort();
+    unsupported.sort();
     let expected = [
         "defaultConfig.concurrency",
         "defaultConfig.proxyMetadata.A",
@@ -86,7 +86,7 @@ fn unsupported_options_are_reported() {
         "ingressClass",
         "tcpKeepalive.probs",
     ];
-    assert_eq!(unread, expected);
+    assert_eq!(unsupported, expected);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn rarely_used_fields_affect_configuration() {
                 found.iter().all(|it| it.reason != "RefusedByProxies"),
                 "{found:?}"
             );
-            support::everything(&mesh, &workload(&mesh, pod))
+            support::all_resources(&mesh, &workload(&mesh, pod))
         });
         assert!(with != without, "{field}");
     }
@@ -135,7 +135,7 @@ spec: {hosts: [known.test], resolution: DNS, ports: [{number: 443, name: tls, pr
     // Returns the HTTP, TLS and TCP resources that send traffic directly to `PassthroughCluster`.
     let direct = |field: &str| -> Vec<String> {
         let mesh = crate::cluster(&sidecar.replace("FIELD", field));
-        let sent = support::everything(&mesh, &workload(&mesh, "web")).into_iter();
+        let sent = support::all_resources(&mesh, &workload(&mesh, "web")).into_iter();
         sent.filter(|(kind, it)| {
             let text = String::from_utf8_lossy(&it.body.value).replace("InboundPassthrough", "");
             *kind != Kind::Cluster && text.contains("PassthroughCluster")

@@ -32,7 +32,7 @@ fn gateway_uses_downstream_http2_only_for_grpc() {
         ("web", "", HttpProtocol::Downstream),
     ] {
         let mesh = cluster(&format!("{UNNAMED}{rule}"));
-        let sent = support::everything(&mesh, &workload(&mesh, pod));
+        let sent = support::all_resources(&mesh, &workload(&mesh, pod));
         let protocol = sent
             .iter()
             .find_map(|(_, it)| match parse::resource(&it.body) {

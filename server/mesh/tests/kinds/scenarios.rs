@@ -25,13 +25,13 @@ pub fn workload(mesh: &Mesh, name: &str) -> Workload {
 }
 
 fn explain_request(mesh: &Mesh, request_line: &str) -> String {
-    let words: Vec<&str> = request_line.split(' ').collect();
-    let url: http::Uri = words[2].parse().unwrap();
+    let expected: Vec<&str> = request_line.split(' ').collect();
+    let url: http::Uri = expected[2].parse().unwrap();
     let host = url.host().unwrap().to_owned();
     let mut head = RequestHead::get(&host, url.path_and_query().unwrap().as_str()).unwrap();
-    head.method = words[1].parse().unwrap();
+    head.method = expected[1].parse().unwrap();
     head.https = url.scheme_str() == Some("https");
-    for header in &words[3..] {
+    for header in &expected[3..] {
         let (name, value) = match header.split_once('=').unwrap() {
             ("bearer", token) => ("authorization", format!("Bearer {token}")),
             (name, value) => (name, value.to_owned()),
@@ -48,10 +48,10 @@ fn explain_request(mesh: &Mesh, request_line: &str) -> String {
         head,
         host,
         port,
-        draw: 0,
+        random_value: 0,
         now_seconds: 1_800_000_000,
     };
-    route(mesh, &workload(mesh, words[0]), &request).to_string()
+    route(mesh, &workload(mesh, expected[0]), &request).to_string()
 }
 
 /// Runs one scenario and returns its failed assertions.
@@ -64,12 +64,12 @@ pub fn run_scenario(text: &str) -> Vec<String> {
         assertions[0].strip_prefix("refused: "),
     ) {
         (Ok(objects), None) => mesh_of(&objects),
-        (Err(error), Some(words)) if error.contains(words) => return Vec::new(),
+        (Err(error), Some(expected)) if error.contains(expected) => return Vec::new(),
         (admitted, _) => return vec![format!("admission: {:?}", admitted.map(drop))],
     };
     let mut failures = Vec::new();
     for name in ["web", "shop", "gate"] {
-        let all = support::everything(&mesh, &workload(&mesh, name));
+        let all = support::all_resources(&mesh, &workload(&mesh, name));
         failures.extend(
             all.iter().filter_map(|(_, it)| {
                 Some(trireme_xds::parse::resource(&it.body).err()?.to_string())
@@ -77,8 +77,8 @@ pub fn run_scenario(text: &str) -> Vec<String> {
         );
     }
     for assertion in assertions {
-        let (output, words) = match assertion[2..].split_once(" => ") {
-            Some((request_line, words)) => (explain_request(&mesh, request_line), words),
+        let (output, expected) = match assertion[2..].split_once(" => ") {
+            Some((request_line, expected)) => (explain_request(&mesh, request_line), expected),
             None if assertion == "! nothing" => {
                 (format!("found {:?}", findings(&mesh)), "found []")
             }
@@ -90,7 +90,7 @@ pub fn run_scenario(text: &str) -> Vec<String> {
                 &assertion[2..],
             ),
         };
-        if !output.contains(words) {
+        if !output.contains(expected) {
             failures.push(format!("{assertion}\n{output}"));
         }
     }

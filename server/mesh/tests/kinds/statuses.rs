@@ -7,7 +7,7 @@ use trireme_mesh::conditions::plan;
 
 use crate::{mesh_of, objects};
 
-const OWN: &str = "
+const DEDICATED_GATEWAY: &str = "
 kind: GatewayClass
 metadata: {name: istio}
 spec: {controllerName: trireme.io/gateway-controller}
@@ -55,7 +55,7 @@ fn reconcile(all: &mut Vec<Value>) {
 
 #[test]
 fn dedicated_proxies_track_their_gateway() {
-    let all = &mut objects(OWN).unwrap();
+    let all = &mut objects(DEDICATED_GATEWAY).unwrap();
     let foreign = json!({"controllerName": "example.com/other", "parentRef": {"name": "theirs"}});
     find(all, "HTTPRoute", "route")["status"] = json!({"parents": [foreign]});
     let programmed = |all: &mut Vec<Value>| {
@@ -101,7 +101,7 @@ fn dedicated_proxies_track_their_gateway() {
 #[test]
 fn unowned_objects_are_not_adopted() {
     let all = &mut objects(&format!(
-        "{OWN}\n---\nkind: ServiceAccount\nmetadata: {{name: own-istio}}"
+        "{DEDICATED_GATEWAY}\n---\nkind: ServiceAccount\nmetadata: {{name: own-istio}}"
     ))
     .unwrap();
     reconcile(all);
@@ -114,8 +114,11 @@ fn unowned_objects_are_not_adopted() {
 
 #[test]
 fn class_reports_supported_features() {
-    let shared = OWN.replace("istio", "trireme");
-    for (class, text, has_own_ports) in [("istio", OWN, true), ("trireme", &shared, false)] {
+    let shared = DEDICATED_GATEWAY.replace("istio", "trireme");
+    for (class, text, has_own_ports) in [
+        ("istio", DEDICATED_GATEWAY, true),
+        ("trireme", &shared, false),
+    ] {
         let all = &mut objects(text).unwrap();
         reconcile(all);
         let features = &find(all, "GatewayClass", class)["status"]["supportedFeatures"];

@@ -14,8 +14,8 @@ use trireme_model::istio;
 use trireme_model::kinds;
 
 pub fn kind(name: &str) -> &'static kinds::Kind {
-    let mut known = Mesh::watched().iter().copied();
-    known
+    let mut watched = Mesh::watched().iter().copied();
+    watched
         .find(|kind| kind.kind() == name)
         .unwrap_or_else(|| panic!("unknown kind {name}"))
 }
@@ -160,7 +160,7 @@ pub fn delete(mesh: &mut Mesh, object: &Value) -> Invalidation {
         kind,
         Change::Delete(ObjectKey::new(text("namespace"), text("name"))),
     )
-    .expect("known")
+    .expect("the deletion should be applied")
 }
 
 pub fn mesh(yaml: &str) -> Mesh {
@@ -202,7 +202,7 @@ pub fn workload(text: &str) -> Workload {
 pub const KINDS: [Kind; 4] = [Kind::Listener, Kind::Route, Kind::Cluster, Kind::Endpoint];
 
 /// Generates all resources for a workload.
-pub fn everything(mesh: &Mesh, workload: &Workload) -> Vec<(Kind, Resource)> {
+pub fn all_resources(mesh: &Mesh, workload: &Workload) -> Vec<(Kind, Resource)> {
     let of = |kind| {
         mesh.generate(workload, kind, &Subscription::All)
             .into_iter()

@@ -23,14 +23,14 @@ pub fn render(kind: Kind, resource: &Resource) -> String {
     let body = &resource.body;
     match kind {
         Kind::Listener => render_listener(&unpack(body).expect("valid listener")),
-        Kind::Route => render_routes(&unpack(body).expect("routes")),
+        Kind::Route => render_routes(&unpack(body).expect("valid route configuration")),
         Kind::Cluster => render_cluster(&unpack(body).expect("valid cluster")),
-        Kind::Endpoint => render_assignment(&unpack(body).expect("endpoints")),
+        Kind::Endpoint => render_assignment(&unpack(body).expect("valid load assignment")),
         Kind::Secret => format!("secret {}\n", resource.name),
     }
 }
 
-fn cause(metadata: Option<&core::Metadata>) -> String {
+fn source_object(metadata: Option<&core::Metadata>) -> String {
     let object = metadata::object(metadata).unwrap_or("");
     let short = object.trim_start_matches("/apis/networking.istio.io/v1/namespaces/");
     match short.trim_start_matches("/apis/networking.k8s.io/v1/namespaces/") {
@@ -39,7 +39,7 @@ fn cause(metadata: Option<&core::Metadata>) -> String {
     }
 }
 
-fn time(length: &Option<Duration>) -> String {
+fn format_duration(length: &Option<Duration>) -> String {
     match length {
         None => "-".to_owned(),
         Some(it) if it.nanos == 0 => format!("{}s", it.seconds),
@@ -67,19 +67,19 @@ fn render_listener(it: &listener::Listener) -> String {
         out += " unbound";
     }
     if it.use_original_dst.is_some() {
-        out += " to the original destination";
+        out += " use_original_dst";
     }
-    out += &cause(it.metadata.as_ref());
+    out += &source_object(it.metadata.as_ref());
     out += "\n";
     for filter in &it.listener_filters {
         let off = match &filter.filter_disabled {
-            Some(rule) => format!(", not on {}", ports(rule).join(" ")),
+            Some(rule) => format!(", disabled on ports {}", ports(rule).join(" ")),
             None => String::new(),
         };
         let name = filter.name.trim_start_matches("envoy.filters.listener.");
         out += &format!(
-            "  {name}{off}, at most {}\n",
-            time(&it.listener_filters_timeout)
+            "  {name}{off}, timeout {}\n",
+            format_duration(&it.listener_filters_timeout)
         );
     }
     for chain in it.filter_chains.iter().chain(&it.default_filter_chain) {
@@ -105,34 +105,34 @@ fn ports(rule: &listener::ListenerFilterChainMatchPredicate) -> Vec<String> {
 }
 
 fn render_chain(chain: &listener::FilterChain) -> String {
-    let mut wanted = Vec::new();
+    let mut criteria = Vec::new();
     if let Some(it) = &chain.filter_chain_match {
         if let Some(port) = &it.destination_port {
-            wanted.push(format!("port {}", port.value));
+            criteria.push(format!("port {}", port.value));
         }
         if !it.server_names.is_empty() {
-            wanted.push(format!("server name {}", it.server_names.join(" ")));
+            criteria.push(format!("server name {}", it.server_names.join(" ")));
         }
         for range in &it.prefix_ranges {
-            wanted.push(format!(
+            criteria.push(format!(
                 "to {}/{}",
                 range.address_prefix,
                 range.prefix_len.map_or(0, |it| it.value)
             ));
         }
         if !it.application_protocols.is_empty() {
-            wanted.push(format!(
+            criteria.push(format!(
                 "{} {}",
                 it.transport_protocol,
                 it.application_protocols.join(" ")
             ));
         }
     }
-    let wanted = match wanted.is_empty() {
-        true => "anything".to_owned(),
-        false => wanted.join(", "),
+    let criteria = match criteria.is_empty() {
+        true => "any".to_owned(),
+        false => criteria.join(", "),
     };
-    let what: Vec<String> = chain
+    let filter_descriptions: Vec<String> = chain
         .filters
         .iter()
         .filter_map(|it| match &it.config_type {
@@ -145,9 +145,9 @@ fn render_chain(chain: &listener::FilterChain) -> String {
         None => String::new(),
     };
     format!(
-        "  {wanted}{secured} -> {}{}\n",
-        what.join(" + "),
-        cause(chain.metadata.as_ref())
+        "  {criteria}{secured} -> {}{}\n",
+        filter_descriptions.join(" + "),
+        source_object(chain.metadata.as_ref())
     )
 }
 
@@ -167,7 +167,7 @@ fn render_filter(any: &Any) -> String {
         let idle = proxy
             .idle_timeout
             .as_ref()
-            .map(|it| format!(" idle {}s", it.seconds));
+            .map(|it| format!(" idle timeout {}s", it.seconds));
         return format!("tcp {to}{}", idle.unwrap_or_default());
     }
     let Ok(manager) = unpack::<hcm::HttpConnectionManager>(any) else {
@@ -188,17 +188,17 @@ fn render_filter(any: &Any) -> String {
             format!("routes {}", rds.route_config_name)
         }
         Some(hcm::http_connection_manager::RouteSpecifier::RouteConfig(inline)) => {
-            format!("here {}", inline.name)
+            format!("inline routes {}", inline.name)
         }
         _ => String::new(),
     };
     let logs = if manager.access_log.is_empty() {
         ""
     } else {
-        ", logged"
+        ", access log"
     };
     let marked = match manager.local_reply_config {
-        Some(_) => ", marks answers of its own",
+        Some(_) => ", marks local replies",
         None => "",
     };
     format!("http {routes} [{filters}]{logs}{marked}")
@@ -210,15 +210,19 @@ fn render_socket(socket: &core::TransportSocket) -> String {
     };
     if let Ok(down) = unpack::<tls::DownstreamTlsContext>(any) {
         let common = down.common_tls_context.unwrap_or_default();
-        let named = common
+        let secret_names = common
             .tls_certificate_sds_secret_configs
             .iter()
             .map(|it| it.name.clone());
         let client = down.require_client_certificate.is_some_and(|it| it.value);
         return format!(
-            "TLS by {}{}",
-            named.collect::<Vec<_>>().join(" "),
-            if client { ", client certificate" } else { "" }
+            "TLS certificate {}{}",
+            secret_names.collect::<Vec<_>>().join(" "),
+            if client {
+                ", client certificate required"
+            } else {
+                ""
+            }
         );
     }
     if let Ok(up) = unpack::<tls::UpstreamTlsContext>(any) {
@@ -228,7 +232,11 @@ fn render_socket(socket: &core::TransportSocket) -> String {
             "TLS sni {:?} alpn {:?}{}",
             up.sni,
             common.alpn_protocols.join(" "),
-            if checks { ", checked" } else { "" }
+            if checks {
+                ", verifies server certificate"
+            } else {
+                ""
+            }
         );
     }
     socket.name.clone()
@@ -245,7 +253,7 @@ fn render_routes(it: &route::RouteConfiguration) -> String {
             out += &format!(" {} rate limits", host.rate_limits.len());
         }
         out += &filters(host.typed_per_filter_config.iter());
-        out += &cause(host.metadata.as_ref());
+        out += &source_object(host.metadata.as_ref());
         out += "\n";
         for route in &host.routes {
             out += &render_route(route);
@@ -274,33 +282,33 @@ fn render_match(it: &route::RouteMatch) -> String {
         _ => "?".to_owned(),
     }];
     if it.case_sensitive.as_ref().is_some_and(|it| !it.value) {
-        parts.push("any case".to_owned());
+        parts.push("case-insensitive".to_owned());
     }
     for header in &it.headers {
         use route::header_matcher::HeaderMatchSpecifier as Specifier;
-        let how = match &header.header_match_specifier {
+        let description = match &header.header_match_specifier {
             Some(Specifier::StringMatch(matcher)) => text(matcher),
             Some(Specifier::PresentMatch(_)) => "present".to_owned(),
             _ => "?".to_owned(),
         };
         let not = if header.invert_match { "not " } else { "" };
-        parts.push(format!("{not}{} {how}", header.name));
+        parts.push(format!("{not}{} {description}", header.name));
     }
     for query in &it.query_parameters {
         use route::query_parameter_matcher::QueryParameterMatchSpecifier as Specifier;
-        let how = match &query.query_parameter_match_specifier {
+        let description = match &query.query_parameter_match_specifier {
             Some(Specifier::StringMatch(matcher)) => text(matcher),
             _ => "present".to_owned(),
         };
-        parts.push(format!("?{} {how}", query.name));
+        parts.push(format!("?{} {description}", query.name));
     }
     parts.join(", ")
 }
 
-fn share(it: &Option<kind::FractionalPercent>) -> String {
+fn percentage(it: &Option<kind::FractionalPercent>) -> String {
     let it = (*it).unwrap_or_default();
-    let of = [100.0, 10_000.0, 1_000_000.0][it.denominator as usize];
-    format!("{}%", f64::from(it.numerator) * 100.0 / of)
+    let denominator = [100.0, 10_000.0, 1_000_000.0][it.denominator as usize];
+    format!("{}%", f64::from(it.numerator) * 100.0 / denominator)
 }
 
 fn filters<'a>(configured: impl Iterator<Item = (&'a String, &'a Any)>) -> String {
@@ -310,12 +318,12 @@ fn filters<'a>(configured: impl Iterator<Item = (&'a String, &'a Any)>) -> Strin
                 let delay = it.delay.map(|it| {
                     use trireme_xds::pb::envoy::extensions::filters::common::fault::v3::fault_delay::FaultDelaySecifier;
                     let length = match &it.fault_delay_secifier {
-                        Some(FaultDelaySecifier::FixedDelay(fixed)) => time(&Some(*fixed)),
+                        Some(FaultDelaySecifier::FixedDelay(fixed)) => format_duration(&Some(*fixed)),
                         _ => String::new(),
                     };
-                    format!(" delay {length} {}", share(&it.percentage))
+                    format!(" delay {length} {}", percentage(&it.percentage))
                 });
-                let abort = it.abort.map(|it| format!(" abort {:?} {}", it.error_type, share(&it.percentage)));
+                let abort = it.abort.map(|it| format!(" abort {:?} {}", it.error_type, percentage(&it.percentage)));
                 return format!(" fault{}{}", delay.unwrap_or_default(), abort.unwrap_or_default());
             }
             if let Ok(it) = unpack::<CorsPolicy>(any) {
@@ -324,7 +332,7 @@ fn filters<'a>(configured: impl Iterator<Item = (&'a String, &'a Any)>) -> Strin
             }
             if let Ok(it) = unpack::<LocalRateLimit>(any) {
                 let bucket = it.token_bucket.unwrap_or_default();
-                return format!(" local limit {} per {}", bucket.max_tokens, time(&bucket.fill_interval));
+                return format!(" local rate limit {} per {}", bucket.max_tokens, format_duration(&bucket.fill_interval));
             }
             format!(" {name}")
         })
@@ -350,34 +358,36 @@ fn render_route(it: &route::Route) -> String {
             to.scheme_rewrite_specifier,
             to.path_rewrite_specifier
         ),
-        Some(route::route::Action::DirectResponse(answer)) => format!("answer {}", answer.status),
-        _ => "nothing".to_owned(),
+        Some(route::route::Action::DirectResponse(response)) => {
+            format!("direct response {}", response.status)
+        }
+        _ => "no action".to_owned(),
     };
-    out += &changes(
+    out += &header_changes(
         "request",
         &it.request_headers_to_add,
         &it.request_headers_to_remove,
     );
-    out += &changes(
+    out += &header_changes(
         "response",
         &it.response_headers_to_add,
         &it.response_headers_to_remove,
     );
     out += &filters(it.typed_per_filter_config.iter());
-    out += &cause(it.metadata.as_ref());
+    out += &source_object(it.metadata.as_ref());
     out += "\n";
     out
 }
 
-fn changes(of: &str, add: &[core::HeaderValueOption], remove: &[String]) -> String {
+fn header_changes(label: &str, add: &[core::HeaderValueOption], remove: &[String]) -> String {
     let mut out = String::new();
     for one in add {
         let header = one.header.clone().unwrap_or_default();
-        let how = if one.append_action == 0 { "add" } else { "set" };
-        out += &format!(" {of} {how} {}: {}", header.key, header.value);
+        let description = if one.append_action == 0 { "add" } else { "set" };
+        out += &format!(" {label} {description} {}: {}", header.key, header.value);
     }
     for name in remove {
-        out += &format!(" {of} remove {name}");
+        out += &format!(" {label} remove {name}");
     }
     out
 }
@@ -397,16 +407,17 @@ fn render_action(it: &route::RouteAction) -> String {
         }
         _ => "?".to_owned(),
     };
-    if time(&it.timeout) != "0s" {
-        out += &format!(" timeout {}", time(&it.timeout));
+    if format_duration(&it.timeout) != "0s" {
+        out += &format!(" timeout {}", format_duration(&it.timeout));
     }
     match &it.retry_policy {
         None => out += " no retries",
         Some(retry) => {
             let count = retry.num_retries.map_or(0, |it| it.value);
-            let usual = "connect-failure,refused-stream,unavailable,cancelled,\
+            let default_conditions = "connect-failure,refused-stream,unavailable,cancelled,\
                          retriable-status-codes,retriable-headers";
-            if retry.retry_on != usual || count != 2 || retry.per_try_timeout.is_some() {
+            if retry.retry_on != default_conditions || count != 2 || retry.per_try_timeout.is_some()
+            {
                 out += &format!(" retries {count} on {}", retry.retry_on);
                 for code in &retry.retriable_status_codes {
                     out += &format!(" {code}");
@@ -416,37 +427,40 @@ fn render_action(it: &route::RouteAction) -> String {
                 }
             }
             if retry.per_try_timeout.is_some() {
-                out += &format!(" per try {}", time(&retry.per_try_timeout));
+                out += &format!(
+                    " per-try timeout {}",
+                    format_duration(&retry.per_try_timeout)
+                );
             }
             if retry.retry_host_predicate.is_empty() {
-                out += " also on the same host";
+                out += " may retry the same host";
             }
         }
     }
     if !it.prefix_rewrite.is_empty() {
-        out += &format!(" as {}", it.prefix_rewrite);
+        out += &format!(" prefix rewrite {}", it.prefix_rewrite);
     }
     if let Some(rewrite) = &it.regex_rewrite {
-        out += &format!(" as {}", rewrite.substitution);
+        out += &format!(" regex rewrite {}", rewrite.substitution);
     }
     if let Some(HostRewriteSpecifier::HostRewriteLiteral(host)) = &it.host_rewrite_specifier {
-        out += &format!(" host {host}");
+        out += &format!(" host rewrite {host}");
     }
     for mirror in &it.request_mirror_policies {
         let part = mirror
             .runtime_fraction
             .as_ref()
             .and_then(|it| it.default_value);
-        out += &format!(" mirror {} {}", share(&part), mirror.cluster);
+        out += &format!(" mirror {} {}", percentage(&part), mirror.cluster);
     }
     for hash in &it.hash_policy {
         out += &match &hash.policy_specifier {
             Some(PolicySpecifier::Header(it)) => format!(" hash header {}", it.header_name),
             Some(PolicySpecifier::Cookie(it)) => {
-                format!(" hash cookie {} {}", it.name, time(&it.ttl))
+                format!(" hash cookie {} {}", it.name, format_duration(&it.ttl))
             }
             Some(PolicySpecifier::QueryParameter(it)) => format!(" hash query {}", it.name),
-            Some(PolicySpecifier::ConnectionProperties(_)) => " hash source".to_owned(),
+            Some(PolicySpecifier::ConnectionProperties(_)) => " hash source IP".to_owned(),
             _ => " hash ?".to_owned(),
         };
     }
@@ -456,11 +470,11 @@ fn render_action(it: &route::RouteAction) -> String {
     out
 }
 
-fn limit(of: &str, value: &Option<UInt32Value>) -> String {
+fn limit(label: &str, value: &Option<UInt32Value>) -> String {
     match value {
         Some(it) if it.value == u32::MAX => String::new(),
-        Some(it) => format!(" {of} {}", it.value),
-        None => format!(" {of} -"),
+        Some(it) => format!(" {label} {}", it.value),
+        None => format!(" {label} -"),
     }
 }
 
@@ -486,8 +500,8 @@ fn render_cluster(it: &cluster::Cluster) -> String {
         }
         _ => {}
     }
-    out += &format!(" connect {}", time(&it.connect_timeout));
-    out += &cause(it.metadata.as_ref());
+    out += &format!(" connect timeout {}", format_duration(&it.connect_timeout));
+    out += &source_object(it.metadata.as_ref());
     out += "\n";
     for limits in it.circuit_breakers.iter().flat_map(|it| &it.thresholds) {
         let text = [
@@ -498,58 +512,58 @@ fn render_cluster(it: &cluster::Cluster) -> String {
         ]
         .concat();
         if !text.is_empty() {
-            out += &format!("  at most{text}\n");
+            out += &format!("  circuit breaker{text}\n");
         }
         if let Some(budget) = &limits.retry_budget {
             out += &format!(
-                "  retry budget {:?}% at least {:?}\n",
+                "  retry budget {:?}% min concurrency {:?}\n",
                 budget.budget_percent.map(|it| it.value),
                 budget.min_retry_concurrency.map(|it| it.value)
             );
         }
     }
     if let Some(outlier) = &it.outlier_detection {
-        out += "  ejects";
-        let count = |of: &str, value: &Option<UInt32Value>| {
+        out += "  outlier detection";
+        let count = |label: &str, value: &Option<UInt32Value>| {
             value
-                .map(|it| format!(" {of} {}", it.value))
+                .map(|it| format!(" {label} {}", it.value))
                 .unwrap_or_default()
         };
         out += &count("5xx", &outlier.consecutive_5xx);
         out += &count("gateway", &outlier.consecutive_gateway_failure);
-        out += &count("local", &outlier.consecutive_local_origin_failure);
-        out += &count("percent", &outlier.max_ejection_percent);
+        out += &count("local origin", &outlier.consecutive_local_origin_failure);
+        out += &count("max ejection percent", &outlier.max_ejection_percent);
         out += &format!(
-            " every {} for {}",
-            time(&outlier.interval),
-            time(&outlier.base_ejection_time)
+            " interval {} base ejection time {}",
+            format_duration(&outlier.interval),
+            format_duration(&outlier.base_ejection_time)
         );
         let panic = it
             .common_lb_config
             .as_ref()
             .and_then(|it| it.healthy_panic_threshold);
-        out += &format!(" panic under {}%\n", panic.map_or(50.0, |it| it.value));
+        out += &format!(" panic threshold {}%\n", panic.map_or(50.0, |it| it.value));
     }
     let weighted = it
         .common_lb_config
         .as_ref()
         .is_some_and(|it| it.locality_config_specifier.is_some());
     if weighted {
-        out += "  weights of places\n";
+        out += "  locality-weighted load balancing\n";
     }
     for any in it.typed_extension_protocol_options.values() {
         let options: upstream::HttpProtocolOptions = unpack(any).expect("valid HTTP options");
         use upstream::http_protocol_options::{
             UpstreamProtocolOptions as Which, explicit_http_config::ProtocolConfig,
         };
-        let which = match &options.upstream_protocol_options {
+        let protocol = match &options.upstream_protocol_options {
             Some(Which::ExplicitHttpConfig(it)) => match it.protocol_config {
                 Some(ProtocolConfig::Http2ProtocolOptions(_)) => "HTTP/2",
                 _ => "HTTP/1.1",
             },
-            _ => "as the client",
+            _ => "same as downstream",
         };
-        out += &format!("  speaks {which}");
+        out += &format!("  protocol {protocol}");
         if let Some(common) = &options.common_http_protocol_options {
             out += &render_http_options(common);
         }
@@ -561,7 +575,7 @@ fn render_cluster(it: &cluster::Cluster) -> String {
     if let Some(bind) = &it.upstream_bind_config {
         let source = bind.source_address.as_ref();
         let source = source.map_or("?", |it| it.address.as_str());
-        out += &format!("  connects from {source}\n");
+        out += &format!("  source address {source}\n");
     }
     if let Some(socket) = &it.transport_socket {
         out += &format!("  {}\n", render_socket(socket));
@@ -575,10 +589,10 @@ fn render_cluster(it: &cluster::Cluster) -> String {
 fn render_http_options(common: &core::HttpProtocolOptions) -> String {
     let mut out = String::new();
     if let Some(it) = common.max_requests_per_connection {
-        out += &format!(" {} requests a connection", it.value);
+        out += &format!(" max requests per connection {}", it.value);
     }
     if common.idle_timeout.is_some() {
-        out += &format!(" idle {}", time(&common.idle_timeout));
+        out += &format!(" idle timeout {}", format_duration(&common.idle_timeout));
     }
     out
 }
@@ -589,19 +603,19 @@ fn render_assignment(it: &endpoint::ClusterLoadAssignment) -> String {
 
 fn localities(it: &endpoint::ClusterLoadAssignment) -> String {
     let mut out = String::new();
-    for place in &it.endpoints {
-        let name = place
+    for group in &it.endpoints {
+        let name = group
             .locality
             .as_ref()
             .filter(|it| !it.region.is_empty())
             .map(|it| format!("{}/{}/{}", it.region, it.zone, it.sub_zone));
         out += &format!(
             "  {} priority {} weight {}:",
-            name.unwrap_or_else(|| "anywhere".to_owned()),
-            place.priority,
-            place.load_balancing_weight.map_or(0, |it| it.value)
+            name.unwrap_or_else(|| "no locality".to_owned()),
+            group.priority,
+            group.load_balancing_weight.map_or(0, |it| it.value)
         );
-        for one in &place.lb_endpoints {
+        for one in &group.lb_endpoints {
             if let Some(endpoint::lb_endpoint::HostIdentifier::Endpoint(inner)) =
                 &one.host_identifier
             {

@@ -3,7 +3,7 @@
 use openraft::EntryPayload;
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 
-use super::{Codec, Malformed, fields, variants};
+use super::{Codec, DecodeError, fields, variants};
 use crate::entry::{Entry, LogId, Membership, Proposal, SnapshotMeta, StoredMembership, Vote};
 use crate::member::Member;
 
@@ -37,11 +37,11 @@ impl Codec for Candidate {
         Some(self.voted_for).put(out);
     }
 
-    fn take(from: &mut &[u8]) -> Result<Candidate, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<Candidate, DecodeError> {
         Ok(LeaderId {
             term: Codec::take(from)?,
             // The format encodes this field as optional, but it is always present.
-            voted_for: <Option<u64> as Codec>::take(from)?.ok_or(Malformed::Kind(0))?,
+            voted_for: <Option<u64> as Codec>::take(from)?.ok_or(DecodeError::Kind(0))?,
         })
     }
 }
@@ -55,7 +55,7 @@ impl Codec for CommittedLeaderId<u64> {
         self.term.put(out);
     }
 
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<Self, DecodeError> {
         u64::take(from).map(CommittedLeaderId::new)
     }
 }
@@ -69,7 +69,7 @@ impl Codec for Proposal {
         self.0.put(out);
     }
 
-    fn take(from: &mut &[u8]) -> Result<Proposal, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<Proposal, DecodeError> {
         Codec::take(from).map(Proposal)
     }
 }
@@ -92,13 +92,13 @@ impl Codec for Membership {
         }
     }
 
-    fn take(from: &mut &[u8]) -> Result<Membership, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<Membership, DecodeError> {
         let voters = Codec::take(from)?;
         let members: std::collections::BTreeMap<u64, Member> = Codec::take(from)?;
         if voters == Vec::new() && members.is_empty() {
             return Ok(Membership::default());
         }
-        Membership::new(voters, members).map_err(|_| Malformed::Voter)
+        Membership::new(voters, members).map_err(|_| DecodeError::Voter)
     }
 }
 
@@ -112,7 +112,7 @@ impl Codec for StoredMembership {
         self.membership().put(out);
     }
 
-    fn take(from: &mut &[u8]) -> Result<StoredMembership, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<StoredMembership, DecodeError> {
         Ok(StoredMembership::new(
             Codec::take(from)?,
             Codec::take(from)?,
@@ -132,7 +132,7 @@ impl Codec for SnapshotMeta {
         String::new().put(out);
     }
 
-    fn take(from: &mut &[u8]) -> Result<SnapshotMeta, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<SnapshotMeta, DecodeError> {
         let meta = SnapshotMeta {
             last_log_id: Codec::take(from)?,
             last_membership: Codec::take(from)?,

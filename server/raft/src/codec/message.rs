@@ -6,7 +6,7 @@ use openraft::raft::{
 };
 use trireme_state::{KeyValue, OperationResult, Reply, TxnReply};
 
-use super::{Codec, Malformed, fields, variants};
+use super::{Codec, DecodeError, fields, variants};
 use crate::entry::Types;
 use crate::message::{
     ChangeMessage, ChangeResponse, ProposeMessage, ProposeResponse, ReadIndexResponse,
@@ -59,7 +59,7 @@ impl Codec for Transfer {
         self.last_log_id().copied().put(out);
     }
 
-    fn take(from: &mut &[u8]) -> Result<Transfer, Malformed> {
+    fn take(from: &mut &[u8]) -> Result<Transfer, DecodeError> {
         Ok(Transfer::new(
             Codec::take(from)?,
             Codec::take(from)?,

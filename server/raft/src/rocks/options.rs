@@ -17,7 +17,7 @@ const TOTAL_WRITE_BUFFER_BYTES: usize = 16 << 20;
 const STATE_COMPACTION_TRIGGER: i32 = 8;
 /// The block cache holds only hot blocks. The operating system's page cache holds the rest.
 const BLOCK_CACHE_BYTES: usize = 16 << 20;
-/// Large enough for several objects, which are similar and compress well together.
+/// Block size of SST files. It is large enough to hold several objects, which are similar and compress well together.
 const BLOCK_BYTES: usize = 16 << 10;
 /// Compaction readahead. Without it, a compaction makes one system call per block.
 const COMPACTION_READ_BYTES: usize = 256 << 10;
@@ -27,18 +27,18 @@ const WAL_LIMIT_BYTES: u64 = 64 << 20;
 
 pub(super) fn options() -> Options {
     let mut options = Options::default();
-    // One for flushes and one for compactions.
+    // Use one background job for flushes and one for compactions.
     options.set_max_background_jobs(2);
     options.set_max_total_wal_size(WAL_LIMIT_BYTES);
     options.set_db_write_buffer_size(TOTAL_WRITE_BUFFER_BYTES);
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-    // Buffer WAL writes until the next sync, and write them in one system call. Otherwise they would only reach the
-    // page cache earlier: a machine crash loses them either way, and after a process crash they are replayed from the
-    // Raft log.
+    // Buffer WAL writes until the next sync, and write them in one system call. Writing them earlier would only put
+    // them in the page cache: a machine crash loses them either way, and after a process crash they are replayed from
+    // the Raft log.
     options.set_manual_wal_flush(true);
     options.set_keep_log_file_num(2);
-    // Errors are returned to the caller anyway. RocksDB keeps writing its info log after a write to it fails on a full
-    // disk, which trips its own assertions and aborts the process.
+    // Log only fatal errors, because errors are returned to the caller anyway. On a full disk, RocksDB keeps writing
+    // its info log after a failed write, which trips its own assertions and aborts the process.
     options.set_log_level(LogLevel::Fatal);
     options.set_max_open_files(256);
     options.set_compaction_readahead_size(COMPACTION_READ_BYTES);
@@ -53,9 +53,11 @@ pub(super) fn disable_perf_counters() {
     rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
 }
 
-/// Returns a write buffer size that differs between servers. A flush slows a member down, and all members write the
-/// same data, so with equal sizes they would flush simultaneously and no quorum would be fast. With 64 clients, that
-/// raises the p99 latency of puts by 50%. The golden ratio spreads consecutive IDs evenly.
+/// Returns a write buffer size that differs between servers.
+///
+/// A flush slows a member down. All members write the same data, so with equal sizes they would all flush at once and
+/// delay every quorum. With 64 clients, that raises the p99 latency of puts by 50%. Multiplying the server ID by the
+/// golden ratio spreads consecutive IDs evenly over the size range.
 pub(super) fn write_buffer_bytes(id: u64) -> usize {
     const GOLDEN_RATIO_OF_2_64: u64 = 0x9E37_79B9_7F4A_7C15;
     let spread = (MAX_WRITE_BUFFER_BYTES - MIN_WRITE_BUFFER_BYTES) as u128;
@@ -95,9 +97,9 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
 
 /// Returns the options of the column family that marks the store's cluster version. The comparator name is stored on
 /// disk, and appears in the error of a release that cannot open the store.
-pub(super) fn version_marker_options(level: &str) -> Options {
+pub(super) fn version_marker_options(cluster_version: &str) -> Options {
     let mut options = Options::default();
-    let name = format!("of a newer release of trireme: this store is of level {level}");
+    let name = format!("of a newer release of trireme: this store is of level {cluster_version}");
     options.set_comparator(&name, |one, other| one.cmp(other));
     options
 }

@@ -32,16 +32,16 @@ pub(crate) struct RocksCheckpoint {
     path: Mutex<PathBuf>,
     /// Opened lazily, because most checkpoints are never sent.
     database: Mutex<Option<Arc<Database>>>,
-    kept: AtomicBool,
+    persistent: AtomicBool,
 }
 
 impl RocksCheckpoint {
-    fn at(path: PathBuf, kept: bool) -> Arc<RocksCheckpoint> {
-        Arc::new_cyclic(|myself| RocksCheckpoint {
-            weak_self: myself.clone(),
+    fn with_path(path: PathBuf, kept: bool) -> Arc<RocksCheckpoint> {
+        Arc::new_cyclic(|weak_self| RocksCheckpoint {
+            weak_self: weak_self.clone(),
             path: Mutex::new(path),
             database: Mutex::default(),
-            kept: AtomicBool::new(kept),
+            persistent: AtomicBool::new(kept),
         })
     }
 
@@ -69,7 +69,7 @@ impl RocksCheckpoint {
         for (_, path) in kept {
             std::fs::remove_dir_all(path)?;
         }
-        Ok(newest.map(|(_, path)| RocksCheckpoint::at(path, true)))
+        Ok(newest.map(|(_, path)| RocksCheckpoint::with_path(path, true)))
     }
 
     pub(super) fn create(
@@ -80,12 +80,12 @@ impl RocksCheckpoint {
         rocksdb::checkpoint::Checkpoint::new(database)
             .and_then(|checkpoint| checkpoint.create_checkpoint(&path))
             .map_err(to_io_error)?;
-        Ok(RocksCheckpoint::at(path, false))
+        Ok(RocksCheckpoint::with_path(path, false))
     }
 
     /// Renames the checkpoint to `snapshot-N`, so that it survives a restart.
     pub(super) fn persist(&self, directory: &Path) -> io::Result<()> {
-        if self.kept.load(Ordering::Acquire) {
+        if self.persistent.load(Ordering::Acquire) {
             return Ok(());
         }
         let mut path = locked(&self.path);
@@ -96,13 +96,13 @@ impl RocksCheckpoint {
         std::fs::rename(&*path, &kept)?;
         File::open(directory)?.sync_all()?;
         *path = kept;
-        self.kept.store(true, Ordering::Release);
+        self.persistent.store(true, Ordering::Release);
         Ok(())
     }
 
     /// Marks the checkpoint as superseded. It is removed when the last reference is dropped.
     pub(super) fn discard(&self) {
-        self.kept.store(false, Ordering::Release);
+        self.persistent.store(false, Ordering::Release);
     }
 
     /// Returns a new strong reference to this checkpoint.
@@ -221,7 +221,7 @@ impl Checkpoint for RocksCheckpoint {
 impl Drop for RocksCheckpoint {
     fn drop(&mut self) {
         locked(&self.database).take();
-        if !self.kept.load(Ordering::Acquire) {
+        if !self.persistent.load(Ordering::Acquire) {
             std::fs::remove_dir_all(&*locked(&self.path)).ok();
         }
     }
@@ -272,7 +272,7 @@ impl IncomingCheckpoint for CheckpointReceiver {
         }
         File::open(&self.path)?.sync_all()?;
         self.finished = true;
-        let checkpoint = RocksCheckpoint::at(self.path.clone(), false);
+        let checkpoint = RocksCheckpoint::with_path(self.path.clone(), false);
         // Opening the checkpoint verifies that it is complete.
         checkpoint.open()?;
         Ok(checkpoint)

@@ -35,12 +35,12 @@ pub struct StoreMetadata {
     pub program: String,
     /// Present after a clean shutdown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub closed: Option<Closed>,
+    pub closed: Option<ShutdownState>,
 }
 
 /// The database files at a clean shutdown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Closed {
+pub struct ShutdownState {
     pub manifest: String,
     /// Sizes in bytes of the manifest and the WAL files. The manifest records the sizes of all other files, and RocksDB
     /// checks those.
@@ -71,7 +71,7 @@ impl StoreMetadata {
         let metadata = serde_json::from_slice(&text);
         metadata.map(Some).map_err(|error| {
             invalid_data(format!(
-                "failed to parse the store metadata in {NAME} ({error}): {DAMAGED}"
+                "failed to parse the store metadata in {NAME} ({error}): {RECOVERY_HINT}"
             ))
         })
     }
@@ -92,11 +92,11 @@ impl StoreMetadata {
                 self.program, self.level, owner.max_cluster_version
             )));
         }
-        if let (Some(theirs), Some(ours)) = (&self.cluster, &owner.cluster)
-            && theirs != ours
+        if let (Some(store_cluster), Some(server_cluster)) = (&self.cluster, &owner.cluster)
+            && store_cluster != server_cluster
         {
             return Err(invalid_data(format!(
-                "the store belongs to another cluster ({theirs}; this server belongs to {ours})"
+                "the store belongs to another cluster ({store_cluster}; this server belongs to {server_cluster})"
             )));
         }
         if self.server != owner.server {
@@ -112,9 +112,9 @@ impl StoreMetadata {
     }
 }
 
-impl Closed {
+impl ShutdownState {
     /// Reads the current sizes of the manifest and the WAL files. They are final only once writes have stopped.
-    pub fn measure(database: &Path) -> io::Result<Closed> {
+    pub fn measure(database: &Path) -> io::Result<ShutdownState> {
         let manifest = current_manifest(database)?;
         let mut files = BTreeMap::new();
         for entry in std::fs::read_dir(database)? {
@@ -125,12 +125,13 @@ impl Closed {
                 files.insert(name, entry.metadata()?.len());
             }
         }
-        Ok(Closed { manifest, files })
+        Ok(ShutdownState { manifest, files })
     }
 
     fn compare(&self, database: &Path) -> io::Result<()> {
         if current_manifest(database)? != self.manifest {
-            // The first release, which does not update the metadata, has opened the database since.
+            // The manifest changed, so the first release, which does not update this metadata, has opened the database
+            // since the shutdown. The recorded sizes do not apply.
             return Ok(());
         }
         for (name, expected) in &self.files {
@@ -141,7 +142,7 @@ impl Closed {
                 Err(error) => return Err(error),
             };
             return Err(invalid_data(format!(
-                "db/{name} {actual}, but had {expected} bytes when the store was closed: {DAMAGED}"
+                "db/{name} {actual}, but had {expected} bytes when the store was closed: {RECOVERY_HINT}"
             )));
         }
         Ok(())
@@ -149,7 +150,7 @@ impl Closed {
 }
 
 /// Recovery instructions that are appended to every error about a damaged store.
-pub const DAMAGED: &str = "the store is damaged; remove this server from the cluster (`trireme member remove`) and rejoin it with an \
+pub const RECOVERY_HINT: &str = "the store is damaged; remove this server from the cluster (`trireme member remove`) and rejoin it with an \
      empty data directory; if no other server has an intact copy, restore a backup (`trireme backup restore`) or \
      see `trireme recover --help`";
 
@@ -158,14 +159,16 @@ pub fn current_manifest(database: &Path) -> io::Result<String> {
     let text = match std::fs::read_to_string(database.join(CURRENT)) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(invalid_data(format!("db/{CURRENT} is missing: {DAMAGED}")));
+            return Err(invalid_data(format!(
+                "db/{CURRENT} is missing: {RECOVERY_HINT}"
+            )));
         }
         Err(error) => return Err(error),
     };
     match text.strip_suffix('\n') {
         Some(name) if name.starts_with("MANIFEST-") => Ok(name.to_owned()),
         _ => Err(invalid_data(format!(
-            "db/{CURRENT} is truncated: {DAMAGED}"
+            "db/{CURRENT} is truncated: {RECOVERY_HINT}"
         ))),
     }
 }

@@ -28,32 +28,35 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::store_metadata::Closed as FileSizes;
+use super::store_metadata::ShutdownState as FileSizes;
 
 /// The key of the sync counter in the meta column. Its value is a big-endian `u64`.
 pub(super) const COUNTER_KEY: &[u8] = b"sync_counter";
 
 const NAME: &str = "synced";
-/// The two records are overwritten in place, which works on a full disk. Each starts in a sector of its own.
+/// File offset of the counter record; the sizes record follows at `SIZES_OFFSET`. Both are overwritten in place, which
+/// works on a full disk, and each starts in its own sector.
 const COUNTER_OFFSET: usize = 0;
 const SIZES_OFFSET: usize = 512;
-/// Two additional syncs a second do not affect commit latency.
+/// Maximum delay before the marker is synced. Two additional syncs per second do not affect commit latency.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The content of a marker. A record that is missing or corrupt is `None`.
 #[derive(Default)]
-pub(super) struct Synced {
+pub(super) struct MarkerContent {
     pub counter: Option<u64>,
     pub sizes: Option<FileSizes>,
 }
 
-impl Synced {
-    pub fn read(directory: &Path) -> io::Result<Synced> {
+impl MarkerContent {
+    pub fn read(directory: &Path) -> io::Result<MarkerContent> {
         let bytes = match std::fs::read(directory.join(NAME)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Synced::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(MarkerContent::default());
+            }
             result => result?,
         };
-        let synced = Synced {
+        let synced = MarkerContent {
             counter: read_record(&bytes, COUNTER_OFFSET),
             sizes: read_record(&bytes, SIZES_OFFSET),
         };

@@ -9,25 +9,27 @@ use std::path::Path;
 use rocksdb::ReadOptions;
 
 use super::options::options;
-use super::store_metadata::{Closed as FileSizes, current_manifest};
-use super::sync_marker::Synced;
+use super::store_metadata::{ShutdownState as FileSizes, current_manifest};
+use super::sync_marker::MarkerContent;
 use super::{Database, Inner, damaged, descriptors, open_error, wal};
 use crate::engine::Column;
 
-/// Checks the files before RocksDB recovers, and thereby rewrites, them.
-pub(super) fn files(database: &Path, synced: &Synced) -> io::Result<()> {
+/// Checks the database files. This must run before RocksDB's recovery, which rewrites them.
+pub(super) fn verify_files(database: &Path, synced: &MarkerContent) -> io::Result<()> {
     if let Some(corruption) = wal::find_corruption(database)? {
         return Err(damaged(corruption));
     }
     match &synced.sizes {
         // Every open starts a new manifest. If the manifest differs, the recorded sizes predate the last recovery and
         // do not apply.
-        Some(sizes) if sizes.manifest == current_manifest(database)? => file_sizes(database, sizes),
+        Some(sizes) if sizes.manifest == current_manifest(database)? => {
+            verify_file_sizes(database, sizes)
+        }
         _ => Ok(()),
     }
 }
 
-fn file_sizes(database: &Path, sizes: &FileSizes) -> io::Result<()> {
+fn verify_file_sizes(database: &Path, sizes: &FileSizes) -> io::Result<()> {
     let mut newest_missing = None;
     for (name, synced) in &sizes.files {
         match std::fs::metadata(database.join(name)) {
@@ -66,7 +68,7 @@ fn oldest_needed_wal(path: &Path) -> io::Result<u64> {
 }
 
 /// Checks the recovered database against the sync counter, and verifies the checksum of every block.
-pub(super) fn content(store: &Inner, synced: &Synced) -> io::Result<()> {
+pub(super) fn verify_content(store: &Inner, synced: &MarkerContent) -> io::Result<()> {
     let lost = synced.counter.unwrap_or(0);
     let lost = lost.saturating_sub(store.stored_sync_counter()?);
     if lost > 0 {

@@ -12,7 +12,8 @@ use std::path::Path;
 
 /// A WAL is a sequence of blocks. A record does not cross a block boundary: a larger write is split into fragments.
 const BLOCK_BYTES: usize = 32 << 10;
-/// A masked CRC-32C of the type and payload (4 bytes), the payload length (2 bytes) and the type (1 byte).
+/// Size of a record header: a masked CRC-32C of the type and payload (4 bytes), the payload length (2 bytes) and the
+/// type (1 byte).
 const HEADER_BYTES: usize = 7;
 /// Record types: a complete write, and the first and last fragments of a split one. Type 3 is a middle fragment.
 const FULL: u8 = 1;

@@ -19,8 +19,8 @@ use trireme_raft::{
 use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn, TxnReply};
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// A loopback address other than 127.0.0.1. Outgoing connections originate from that one, and could take the port of a
-/// stopped server.
+/// A loopback address other than 127.0.0.1. Outgoing connections use 127.0.0.1 as their source address, so on that
+/// address they could take the port of a stopped server.
 pub const ANY_PORT: &str = "127.0.0.2:0";
 
 pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
@@ -78,18 +78,25 @@ pub fn prefix(prefix: &str) -> RangeRequest {
 }
 
 /// Waits until a replica's status satisfies a condition, and panics on timeout.
-pub async fn until(replica: &Replica, what: &str, condition: impl Fn(&ReplicaStatus) -> bool) {
+pub async fn wait_until(
+    replica: &Replica,
+    description: &str,
+    condition: impl Fn(&ReplicaStatus) -> bool,
+) {
     let polling = async {
         while !condition(&replica.status()) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     if tokio::time::timeout(TIMEOUT, polling).await.is_err() {
-        panic!("timed out waiting until {what}: {:?}", replica.status());
+        panic!(
+            "timed out waiting until {description}: {:?}",
+            replica.status()
+        );
     }
 }
 
-pub struct Running {
+pub struct RunningServer {
     pub replica: Arc<Replica>,
     stop: CancellationToken,
     serving: tokio::task::JoinHandle<()>,
@@ -99,8 +106,8 @@ pub struct Fleet {
     pub directory: TempDir,
     pub timing: Timing,
     pub members: BTreeMap<u64, Member>,
-    pub running: BTreeMap<u64, Running>,
-    /// Applies to the servers that start after it is set.
+    pub running: BTreeMap<u64, RunningServer>,
+    /// Simulated link latency. It applies only to the servers that start after it is set.
     pub link: Option<slow_link::SlowLink>,
     client: Arc<rustls::ClientConfig>,
     server: Arc<rustls::ServerConfig>,
@@ -133,7 +140,7 @@ impl Fleet {
             .initialize(BTreeMap::from([(1, self.members[&1].clone())]))
             .await
             .unwrap();
-        until(self.at(1), "server 1 leads", |status| {
+        wait_until(self.at(1), "server 1 leads", |status| {
             status.leader == Some(1)
         })
         .await;
@@ -199,7 +206,7 @@ impl Fleet {
         ));
         self.running.insert(
             id,
-            Running {
+            RunningServer {
                 replica,
                 stop,
                 serving,
@@ -214,7 +221,7 @@ impl Fleet {
         running.replica.shutdown().await;
         running.serving.await.unwrap();
         drop(running.replica);
-        closed(&self.path(id)).await;
+        wait_until_closed(&self.path(id)).await;
     }
 
     pub async fn kill_all(&mut self) {
@@ -272,7 +279,7 @@ impl Fleet {
 }
 
 /// Waits until no task has the store open, that is, until this process has closed its lock file.
-pub async fn closed(store: &std::path::Path) {
+pub async fn wait_until_closed(store: &std::path::Path) {
     let lock = store.join("db/LOCK");
     let is_open = || {
         let mut files = std::fs::read_dir("/proc/self/fd").unwrap();

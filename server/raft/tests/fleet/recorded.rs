@@ -15,20 +15,20 @@ pub const FIRST: &str = "12b4c14";
 pub const SECOND: &str = "5c8f601f";
 
 /// The unpacked data directories of three servers.
-pub struct Recorded {
+pub struct RecordedStores {
     commit: &'static str,
     directory: TempDir,
     /// Server IDs by name.
     pub ids: BTreeMap<String, u64>,
 }
 
-impl Recorded {
-    pub fn unpack(commit: &'static str) -> Recorded {
+impl RecordedStores {
+    pub fn unpack(commit: &'static str) -> RecordedStores {
         let directory = TempDir::new().unwrap();
         let packed = std::fs::File::open(format!("{RELEASES}/{commit}/store.tar.zst")).unwrap();
         let packed = zstd::Decoder::new(packed).unwrap();
         tar::Archive::new(packed).unpack(&directory).unwrap();
-        let mut recorded = Recorded {
+        let mut recorded = RecordedStores {
             commit,
             directory,
             ids: BTreeMap::new(),

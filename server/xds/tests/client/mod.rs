@@ -140,7 +140,7 @@ impl World {
     pub fn needed(&self, kind: Kind, client: &Client) -> BTreeMap<String, u64> {
         let mut all = self.expected(kind);
         if kind == Kind::Endpoint {
-            all.retain(|name, _| client.held(Kind::Cluster).contains_key(name));
+            all.retain(|name, _| client.resources(Kind::Cluster).contains_key(name));
         }
         all
     }
@@ -200,12 +200,12 @@ impl View for World {
 pub struct Client {
     protocol: Protocol,
     session: Session,
-    held: BTreeMap<Kind, BTreeMap<String, Resource>>,
+    resources: BTreeMap<Kind, BTreeMap<String, Resource>>,
     subscribed: BTreeMap<Kind, BTreeSet<String>>,
     nonces: BTreeMap<Kind, u64>,
-    refers: fn(&Resource) -> Vec<String>,
+    references: fn(&Resource) -> Vec<String>,
     /// True if routes come from a [`World`], so that their cluster references can be checked.
-    checks: bool,
+    checks_routes: bool,
 }
 
 /// Returns the name that a [`World`] resource refers to: a cluster's endpoints or a listener's routes.
@@ -216,27 +216,28 @@ fn world_references(resource: &Resource) -> Vec<String> {
 impl Client {
     pub fn new(protocol: Protocol) -> Client {
         Client {
-            checks: true,
-            ..Client::reading(protocol, world_references)
+            checks_routes: true,
+            ..Client::with_references(protocol, world_references)
         }
     }
 
-    /// Creates a client that uses `refers` to find the endpoint names in clusters and the route names in listeners.
-    pub fn reading(protocol: Protocol, refers: fn(&Resource) -> Vec<String>) -> Client {
+    /// Creates a client that uses `references` to find the endpoint names in clusters and the route names in listeners.
+    pub fn with_references(protocol: Protocol, references: fn(&Resource) -> Vec<String>) -> Client {
         Client {
-            refers,
-            checks: false,
+            references,
+            checks_routes: false,
             protocol,
             session: Session::new(protocol),
-            held: BTreeMap::new(),
+            resources: BTreeMap::new(),
             subscribed: BTreeMap::new(),
             nonces: BTreeMap::new(),
         }
     }
 
-    pub fn held(&self, kind: Kind) -> BTreeMap<String, u64> {
-        let held = self.held.get(&kind).into_iter().flatten();
-        held.map(|(name, one)| (name.clone(), one.version))
+    pub fn resources(&self, kind: Kind) -> BTreeMap<String, u64> {
+        let resources = self.resources.get(&kind).into_iter().flatten();
+        resources
+            .map(|(name, one)| (name.clone(), one.version))
             .collect()
     }
 
@@ -260,7 +261,7 @@ impl Client {
         self.session = Session::new(self.protocol);
         self.nonces.clear();
         if self.protocol == Protocol::StateOfTheWorld {
-            self.held.clear();
+            self.resources.clear();
             self.subscribed.clear();
         }
         self.connect();
@@ -286,26 +287,28 @@ impl Client {
         let kind = response.kind;
         self.nonces.insert(kind, response.nonce);
         if nack.is_none() {
-            let held = self.held.entry(kind).or_default();
+            let resources = self.resources.entry(kind).or_default();
             if self.protocol == Protocol::StateOfTheWorld && kind.is_complete() {
-                held.clear();
+                resources.clear();
             }
-            let asked = self.subscribed.get(&kind);
+            let subscribed = self.subscribed.get(&kind);
             for one in &response.resources {
                 // Ignore resources that were in flight when the client unsubscribed.
-                if kind.is_complete() || asked.is_some_and(|asked| asked.contains(&*one.name)) {
-                    held.insert(one.name.to_string(), Resource::clone(one));
+                if kind.is_complete()
+                    || subscribed.is_some_and(|subscribed| subscribed.contains(&*one.name))
+                {
+                    resources.insert(one.name.to_string(), Resource::clone(one));
                 }
             }
             for name in &response.removed {
-                held.remove(&**name);
+                resources.remove(&**name);
             }
             match kind {
                 Kind::Cluster => self.subscribe_to_references(Kind::Endpoint, Kind::Cluster),
                 Kind::Listener => self.subscribe_to_references(Kind::Route, Kind::Listener),
                 _ => {}
             }
-            if self.checks {
+            if self.checks_routes {
                 self.check();
             }
         }
@@ -314,8 +317,8 @@ impl Client {
 
     /// Asserts that every route points to a cluster that the client has.
     fn check(&self) {
-        let clusters = self.held(Kind::Cluster);
-        for (name, route) in self.held.get(&Kind::Route).into_iter().flatten() {
+        let clusters = self.resources(Kind::Cluster);
+        for (name, route) in self.resources.get(&Kind::Route).into_iter().flatten() {
             let text = String::from_utf8_lossy(&route.body.value).into_owned();
             let cluster = text.split(' ').next().unwrap_or_default();
             assert!(
@@ -325,19 +328,19 @@ impl Client {
         }
     }
 
-    /// Updates the subscription for `kind` to exactly the names that resources of type `of` refer to.
-    fn subscribe_to_references(&mut self, kind: Kind, of: Kind) {
-        let refers = self.refers;
-        let held = self.held.get(&of).into_iter().flatten();
-        let wanted: BTreeSet<String> = held.flat_map(|(_, one)| refers(one)).collect();
+    /// Updates the subscription for `kind` to exactly the names that resources of type `referrer` refer to.
+    fn subscribe_to_references(&mut self, kind: Kind, referrer: Kind) {
+        let references = self.references;
+        let resources = self.resources.get(&referrer).into_iter().flatten();
+        let referenced: BTreeSet<String> = resources.flat_map(|(_, one)| references(one)).collect();
         let before = self
             .subscribed
-            .insert(kind, wanted.clone())
+            .insert(kind, referenced.clone())
             .unwrap_or_default();
-        let added: Vec<String> = wanted.difference(&before).cloned().collect();
-        let removed: Vec<String> = before.difference(&wanted).cloned().collect();
-        let held = self.held.entry(kind).or_default();
-        held.retain(|name, _| wanted.contains(name));
+        let added: Vec<String> = referenced.difference(&before).cloned().collect();
+        let removed: Vec<String> = before.difference(&referenced).cloned().collect();
+        let resources = self.resources.entry(kind).or_default();
+        resources.retain(|name, _| referenced.contains(name));
         if !added.is_empty() || !removed.is_empty() {
             self.send_request(kind, None, &added, &removed);
         }
@@ -357,7 +360,7 @@ impl Client {
         });
         let nonce = self.nonces.get(&kind).map(u64::to_string);
         let type_url = kind.type_url().to_owned();
-        let taken = match self.protocol {
+        let result = match self.protocol {
             Protocol::StateOfTheWorld => {
                 let names = self.subscribed.get(&kind).cloned().unwrap_or_default();
                 self.session.on_request(&DiscoveryRequest {
@@ -369,24 +372,29 @@ impl Client {
                 })
             }
             Protocol::Delta => {
-                let asks = !added.is_empty() || !removed.is_empty();
+                let changes_subscription = !added.is_empty() || !removed.is_empty();
                 let first = nonce.is_none();
-                let held = self.held.get(&kind).filter(|_| first).into_iter().flatten();
+                let resources = self
+                    .resources
+                    .get(&kind)
+                    .filter(|_| first)
+                    .into_iter()
+                    .flatten();
                 self.session.on_delta(&DeltaDiscoveryRequest {
                     type_url,
                     resource_names_subscribe: added.to_vec(),
                     resource_names_unsubscribe: removed.to_vec(),
-                    initial_resource_versions: held
+                    initial_resource_versions: resources
                         .map(|(name, one)| (name.clone(), version(one.version)))
                         .collect(),
                     // A request that only changes the subscription is not an ACK, so it has no nonce.
-                    response_nonce: nonce.filter(|_| !asks).unwrap_or_default(),
+                    response_nonce: nonce.filter(|_| !changes_subscription).unwrap_or_default(),
                     error_detail,
                     ..DeltaDiscoveryRequest::default()
                 })
             }
         };
-        taken.expect("the client's request should be valid");
+        result.expect("the client's request should be valid");
     }
 
     /// ACKs all pending responses and returns them.

@@ -36,7 +36,7 @@ impl World {
                             .iter()
                             .any(|it| it["type"] == "Ready" && it["status"] == "True")
                     });
-            if terminating || (self.pods_get_ready && !ready && self.has_disks(object)) {
+            if terminating || (self.pods_get_ready && !ready && self.can_mount_volumes(object)) {
                 due.push((key.clone(), terminating));
             }
         }
@@ -94,14 +94,15 @@ impl World {
             .map(|(id, object)| (id.clone(), object.clone()))
             .collect();
         for (id, mut object) in running {
-            let ended = json!({"exitCode": exit_code, "finishedAt": self.now.to_string()});
+            let terminated_state =
+                json!({"exitCode": exit_code, "finishedAt": self.now.to_string()});
             object["status"]["phase"] = json!(phase);
             object["status"]["conditions"] = json!([
                 {"type": "Ready", "status": "False", "lastTransitionTime": self.now.to_string()},
             ]);
             object["status"]["containerStatuses"] = json!([{
                 "name": at(&object, "/spec/containers/0/name"), "image": "", "imageID": "", "ready": false,
-                "restartCount": 0, "state": {"terminated": ended},
+                "restartCount": 0, "state": {"terminated": terminated_state},
             }]);
             self.store(id, object);
         }

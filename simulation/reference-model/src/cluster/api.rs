@@ -116,11 +116,11 @@ impl World {
         Ok(())
     }
 
-    fn check_preconditions(&self, id: &Id, sent: &Value) -> Result<Value, Rejection> {
+    fn check_preconditions(&self, id: &Id, request_object: &Value) -> Result<Value, Rejection> {
         let current = self.objects.get(id).ok_or(Rejection::NotFound)?;
         for field in ["/metadata/uid", "/metadata/resourceVersion"] {
-            let wanted = at(sent, field);
-            if !wanted.is_null() && wanted != at(current, field) {
+            let requested = at(request_object, field);
+            if !requested.is_null() && requested != at(current, field) {
                 return Err(Rejection::Conflict);
             }
         }
@@ -134,12 +134,12 @@ impl World {
             object["metadata"]["generation"] = json!(generation + 1);
         }
         let terminating = !at(&object, "/metadata/deletionTimestamp").is_null();
-        let held = at(&object, "/metadata/finalizers")
+        let has_finalizers = at(&object, "/metadata/finalizers")
             .as_array()
             .is_some_and(|it| !it.is_empty());
         let waits = id.0 == *kinds::NAMESPACE
             || id.0 == *kinds::POD && at(&object, "/metadata/deletionGracePeriodSeconds") != 0;
-        if terminating && !held && !waits {
+        if terminating && !has_finalizers && !waits {
             self.erase(&id);
         } else if object != current {
             self.store(id, object);
@@ -190,12 +190,12 @@ impl World {
     /// Returns true if another Service already has one of this Service's load balancer IPs. The real API reserves each
     /// IP as a key together with the status update.
     fn has_address_conflict(&self, id: &Id, service: &Value) -> bool {
-        let wanted = metallb::allocated_ips(service);
+        let requested = metallb::allocated_ips(service);
         let others = self.objects.iter();
         let mut others = others.filter(|(other, _)| other.0 == *kinds::SERVICE && *other != id);
         others.any(|(_, other)| {
-            let held = metallb::allocated_ips(other);
-            wanted.iter().any(|address| held.contains(address))
+            let allocated = metallb::allocated_ips(other);
+            requested.iter().any(|address| allocated.contains(address))
         })
     }
 
@@ -302,11 +302,11 @@ impl World {
                 propagation,
             } => {
                 let key = ObjectKey::new(namespace.clone(), name.clone());
-                let mut sent = json!({"metadata": {"uid": uid}});
+                let mut request_object = json!({"metadata": {"uid": uid}});
                 if let Some(version) = resource_version {
-                    sent["metadata"]["resourceVersion"] = json!(version);
+                    request_object["metadata"]["resourceVersion"] = json!(version);
                 }
-                self.check_preconditions(&(kind.clone(), key.clone()), &sent)?;
+                self.check_preconditions(&(kind.clone(), key.clone()), &request_object)?;
                 self.delete(kind, key, *grace_seconds, propagation.as_str())
             }
             Action::Bind {

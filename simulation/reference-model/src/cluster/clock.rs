@@ -7,8 +7,8 @@ use trireme_model::kinds;
 use super::World;
 use super::invariants::Violation;
 
-/// Heartbeat interval while a node is down. It is short enough that the other nodes count as healthy compared with the
-/// unresponsive one.
+/// Heartbeat interval while a node is down. It is short enough that the node lifecycle controller still sees the other
+/// nodes as healthy when it marks that node as unresponsive.
 const DEGRADED_HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(4);
 /// Heartbeat interval while all nodes are up. It is just short enough that no node is considered unresponsive.
 const HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(9);
@@ -42,16 +42,16 @@ impl World {
                 .keys()
                 .filter(|(kind, _)| kind == kinds::NODE)
                 .count();
-            let pause = match self.alive.len() < nodes {
+            let heartbeat_interval = match self.alive.len() < nodes {
                 true => DEGRADED_HEARTBEAT_INTERVAL,
                 false => HEARTBEAT_INTERVAL,
             };
             let timers = self.timers.values().copied().chain(self.schedule_at);
-            let ends = self.machines.iter().flat_map(|it| it.ends());
-            let due = timers.chain(ends).min().unwrap_or(end);
-            let next = due.min(self.last_heartbeat + pause).min(end);
+            let completion_times = self.machines.iter().flat_map(|it| it.completion_times());
+            let due = timers.chain(completion_times).min().unwrap_or(end);
+            let next = due.min(self.last_heartbeat + heartbeat_interval).min(end);
             self.now = next.max(self.now + MIN_TIME_STEP);
-            if self.now >= self.last_heartbeat + pause {
+            if self.now >= self.last_heartbeat + heartbeat_interval {
                 self.last_heartbeat = self.now;
                 self.heartbeat();
             }
@@ -70,16 +70,18 @@ impl World {
         let before = self.writes_by_controller.clone();
         self.restart();
         self.run_for(seconds, |_| {});
-        let busy = self.writes_by_controller.iter();
-        let busy = busy.filter(|(name, writes)| before.get(*name) != Some(*writes));
-        let busy: Vec<&str> = busy.map(|(name, _)| *name).collect();
-        match busy.is_empty() {
+        let writers = self.writes_by_controller.iter();
+        let writers = writers.filter(|(name, writes)| before.get(*name) != Some(*writes));
+        let writers: Vec<&str> = writers.map(|(name, _)| *name).collect();
+        match writers.is_empty() {
             true => Ok(()),
             false => {
                 let last = self.events.last();
                 Err(Violation::NotQuiescent {
-                    writers: busy.join(", "),
-                    last_event: format!("{last:?}"),
+                    writers: writers.join(", "),
+                    last_event: last.map_or("none".to_owned(), |(reason, message)| {
+                        format!("{reason}: {message}")
+                    }),
                 })
             }
         }

@@ -18,7 +18,7 @@ fn items<'a>(value: &'a Value, path: &str) -> impl Iterator<Item = &'a Value> {
 
 impl World {
     /// Returns the names under which node statuses list a pod's attachable volumes.
-    pub fn disks_of(&self, pod: &Value) -> Vec<String> {
+    pub fn attachable_volumes_of(&self, pod: &Value) -> Vec<String> {
         let text = |value: Value| value.as_str().unwrap_or_default().to_owned();
         items(pod, "/spec/volumes")
             .filter_map(|volume| {
@@ -37,8 +37,8 @@ impl World {
     }
 
     /// Returns true if the pod's node may mount all of the pod's volumes.
-    pub(super) fn has_disks(&self, pod: &Value) -> bool {
-        let disks = self.disks_of(pod);
+    pub(super) fn can_mount_volumes(&self, pod: &Value) -> bool {
+        let disks = self.attachable_volumes_of(pod);
         let node = at(pod, "/spec/nodeName");
         let node = self.get(kinds::NODE, "", node.as_str().unwrap_or_default());
         disks.iter().all(|disk| {
@@ -56,10 +56,10 @@ impl World {
         if !stored_kinds.any(|kind| kind == kinds::VOLUME_ATTACHMENT) {
             return false;
         }
-        let wanted = self.objects.iter().find(|((kind, _), object)| {
+        let unattached = self.objects.iter().find(|((kind, _), object)| {
             kind == kinds::VOLUME_ATTACHMENT && object["status"]["attached"] != true
         });
-        if let Some((id, object)) = wanted {
+        if let Some((id, object)) = unattached {
             let (id, mut object) = (id.clone(), object.clone());
             object["status"] = json!({"attached": true});
             self.store(id, object);
@@ -73,7 +73,7 @@ impl World {
             let pods = self.all(kinds::POD).into_iter();
             let mut used: Vec<String> = pods
                 .filter(|pod| at(pod, "/spec/nodeName") == *name && !is_terminated(pod))
-                .flat_map(|pod| self.disks_of(pod))
+                .flat_map(|pod| self.attachable_volumes_of(pod))
                 .collect();
             // Include running pods that have been force-deleted from the API.
             let running = self.running().filter(|it| it.node == name);

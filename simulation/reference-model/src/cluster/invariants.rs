@@ -1,5 +1,5 @@
 //! Safety invariants that must hold at every step, however stale the controllers' view is. Each check returns a
-//! description of the violation.
+//! [`Violation`] if its invariant does not hold.
 
 use std::collections::BTreeMap;
 
@@ -11,21 +11,25 @@ use super::{World, at, is_ready};
 /// An invariant that the simulated cluster violates.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("{app}: {count} wanted of {replicas} + {surge}")]
+    #[error(
+        "the ReplicaSets of {app} request {count} replicas, more than {replicas} replicas plus maxSurge {surge}"
+    )]
     TooManyDesired {
         app: String,
         count: i64,
         replicas: i64,
         surge: i64,
     },
-    #[error("{app}: {count} pods of {replicas} + {surge}")]
+    #[error("{app} has {count} active pods, more than {replicas} replicas plus maxSurge {surge}")]
     TooManyPods {
         app: String,
         count: i64,
         replicas: i64,
         surge: i64,
     },
-    #[error("{app}: {count} ready of {replicas} - {unavailable}")]
+    #[error(
+        "{app} has {count} ready pods, fewer than {replicas} replicas minus maxUnavailable {unavailable}"
+    )]
     TooFewReady {
         app: String,
         count: i64,
@@ -34,19 +38,23 @@ pub enum Violation {
     },
     #[error("pod {uid} was bound {count} times")]
     BoundRepeatedly { uid: String, count: u32 },
-    #[error("{address} is the address of {first} and {second}")]
+    #[error("load balancer IP {address} is assigned to both Service {first} and Service {second}")]
     SharedAddress {
         address: String,
         first: String,
         second: String,
     },
-    #[error("{used} millicores on {node} of {allocatable}")]
+    #[error(
+        "the pods on node {node} request {used} millicores, more than its allocatable {allocatable}"
+    )]
     Overcommitted {
         node: String,
         used: i64,
         allocatable: i64,
     },
-    #[error("{writers} wrote again, {last_event}")]
+    #[error(
+        "controllers {writers} wrote after the cluster had converged; last event: {last_event}"
+    )]
     NotQuiescent { writers: String, last_event: String },
 }
 
@@ -58,7 +66,7 @@ pub struct Bounds {
     pub unavailable: i64,
 }
 
-fn belongs(object: &Value, app: &str) -> bool {
+fn has_app_label(object: &Value, app: &str) -> bool {
     object["metadata"]["labels"]["app"] == app
 }
 
@@ -71,7 +79,7 @@ pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Vio
         unavailable,
     } = bounds;
     let sets = world.all(kinds::REPLICA_SET);
-    let sizes = sets.iter().filter(|set| belongs(set, app));
+    let sizes = sets.iter().filter(|set| has_app_label(set, app));
     let sizes: i64 = sizes
         .filter_map(|set| set["spec"]["replicas"].as_i64())
         .sum();
@@ -86,7 +94,7 @@ pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Vio
     let pods: Vec<&Value> = world
         .active_pods()
         .into_iter()
-        .filter(|pod| belongs(pod, app))
+        .filter(|pod| has_app_label(pod, app))
         .collect();
     if pods.len() as i64 > replicas + surge {
         return Err(Violation::TooManyPods {

@@ -6,8 +6,8 @@ use trireme_model::meta;
 
 use super::World;
 
-/// Returns true if the write identifies its target object. A create with `generateName` does not: a late one is
-/// indistinguishable from a wanted one, so the object is created and later deleted as surplus.
+/// Returns true if the write identifies its target object. A create with `generateName` does not: a late create cannot
+/// be distinguished from an intended one, so the object is created and later deleted as surplus.
 fn has_fixed_target(intent: &Intent) -> bool {
     match &intent.action {
         Action::Create { object, .. } => meta::generate_name(object).is_empty(),
@@ -26,16 +26,16 @@ impl World {
         let wave = rest.first().map(|it| it.wave);
         let sent = rest.iter().take_while(|it| Some(it.wave) == wave);
         let sent = sent.filter(|it| has_fixed_target(it));
-        self.late.extend(sent.copied().cloned());
+        self.in_flight_writes.extend(sent.copied().cloned());
     }
 
     /// Delivers one in-flight write, chosen at random. Returns false if there is none.
     pub(super) fn deliver_late_write(&mut self) -> bool {
-        if self.late.is_empty() {
+        if self.in_flight_writes.is_empty() {
             return false;
         }
-        let index = self.random(self.late.len() as u64) as usize;
-        let intent = self.late.swap_remove(index);
+        let index = self.random(self.in_flight_writes.len() as u64) as usize;
+        let intent = self.in_flight_writes.swap_remove(index);
         // The leader that sent the write has crashed, so the result is ignored.
         self.execute(&intent).ok();
         true

@@ -27,11 +27,11 @@ pub struct Task {
 }
 
 /// An application and a completion index. The index is empty for pods that have none.
-type Work = (String, String);
+type WorkKey = (String, String);
 
 /// A pod whose containers are running.
 #[derive(Clone, Debug)]
-pub struct Running {
+pub struct RunningPod {
     pub pod: ObjectKey,
     pub uid: String,
     pub node: String,
@@ -39,11 +39,11 @@ pub struct Running {
     pub claims: BTreeMap<String, ObjectKey>,
     /// The pod's attached volumes, named as in node statuses.
     pub disks: Vec<String>,
-    work: Work,
-    ends: Option<Timestamp>,
+    work: WorkKey,
+    completes_at: Option<Timestamp>,
 }
 
-impl Running {
+impl RunningPod {
     /// Returns the pod's completion index, if it has one.
     pub fn index(&self) -> Option<i64> {
         self.work.1.parse().ok()
@@ -57,11 +57,11 @@ pub struct Machines {
     /// Number of pods that succeeded, by application.
     successes: BTreeMap<String, i64>,
     /// Running pods by UID.
-    running: BTreeMap<String, Running>,
+    running: BTreeMap<String, RunningPod>,
     /// Exit codes of terminated pods by UID, to be reported to the API.
     exits: BTreeMap<String, i32>,
     /// Number of attempts that ran to completion without being killed.
-    attempts: BTreeMap<Work, u32>,
+    attempts: BTreeMap<WorkKey, u32>,
     changes: u64,
 }
 
@@ -84,11 +84,11 @@ impl Machines {
     }
 
     /// Returns the times at which running tasks will complete.
-    pub(super) fn ends(&self) -> impl Iterator<Item = Timestamp> + '_ {
-        self.running.values().filter_map(|it| it.ends)
+    pub(super) fn completion_times(&self) -> impl Iterator<Item = Timestamp> + '_ {
+        self.running.values().filter_map(|it| it.completes_at)
     }
 
-    fn end(&mut self, uid: &str, code: i32) {
+    fn terminate(&mut self, uid: &str, code: i32) {
         if self.running.remove(uid).is_some() {
             self.exits.insert(uid.to_owned(), code);
             self.changes += 1;
@@ -96,7 +96,7 @@ impl Machines {
     }
 
     /// Records a completed attempt and returns its exit code.
-    fn result(&mut self, work: &Work) -> i32 {
+    fn record_attempt(&mut self, work: &WorkKey) -> i32 {
         let attempts = self.attempts.entry(work.clone()).or_default();
         *attempts += 1;
         let failures = self.tasks.get(&work.0).map_or(0, |task| task.failures);
@@ -122,8 +122,8 @@ enum Step {
 }
 
 /// Sets one condition of a pod and leaves the others unchanged.
-pub(super) fn set_condition(pod: &mut Value, type_: &str, holds: bool, at: &str) {
-    let status = if holds { "True" } else { "False" };
+pub(super) fn set_condition(pod: &mut Value, type_: &str, is_true: bool, at: &str) {
+    let status = if is_true { "True" } else { "False" };
     let condition = json!({"type": type_, "status": status, "lastTransitionTime": at});
     match pod["status"]["conditions"].as_array_mut() {
         Some(conditions) => {
@@ -157,7 +157,7 @@ fn restart_count(pod: &Value) -> i64 {
 
 impl World {
     /// Returns the pods that are actually running on any node, regardless of the API state.
-    pub fn running(&self) -> impl Iterator<Item = &Running> {
+    pub fn running(&self) -> impl Iterator<Item = &RunningPod> {
         let machines = self.machines.iter();
         machines.flat_map(|machines| machines.running.values())
     }
@@ -170,11 +170,11 @@ impl World {
     /// Powers off a node, which kills all of its pods.
     pub fn power_off(&mut self, node: &str) {
         self.alive.remove(node);
-        let on_it = self.running().filter(|it| it.node == node);
-        let lost: Vec<String> = on_it.map(|it| it.uid.clone()).collect();
+        let node_pods = self.running().filter(|it| it.node == node);
+        let lost: Vec<String> = node_pods.map(|it| it.uid.clone()).collect();
         if let Some(machines) = &mut self.machines {
             for uid in lost {
-                machines.end(&uid, KILLED);
+                machines.terminate(&uid, KILLED);
             }
         }
     }
@@ -191,13 +191,13 @@ impl World {
             return;
         };
         let finished = machines.running.values();
-        let finished = finished.filter(|it| it.ends.is_some_and(|ends| ends <= self.now));
-        let finished: Vec<(String, Work)> = finished
+        let finished = finished.filter(|it| it.completes_at.is_some_and(|ends| ends <= self.now));
+        let finished: Vec<(String, WorkKey)> = finished
             .map(|it| (it.uid.clone(), it.work.clone()))
             .collect();
         for (uid, work) in finished {
-            let code = machines.result(&work);
-            machines.end(&uid, code);
+            let code = machines.record_attempt(&work);
+            machines.terminate(&uid, code);
         }
     }
 
@@ -218,7 +218,7 @@ impl World {
         }
         match exit {
             Some(code) if !restarts(pod, code) => Some(Step::ReportExit(code)),
-            _ if !runs => self.has_disks(pod).then_some(Step::Start),
+            _ if !runs => self.can_mount_volumes(pod).then_some(Step::Start),
             _ => (self.pods_get_ready && !is_ready(pod)).then_some(Step::ReportReady),
         }
     }
@@ -260,7 +260,7 @@ impl World {
         match step {
             Step::Stop => {
                 if let Some(machines) = &mut self.machines {
-                    machines.end(uid, KILLED);
+                    machines.terminate(uid, KILLED);
                 }
             }
             Step::Start => self.start(key),
@@ -286,8 +286,8 @@ impl World {
             }
             Step::ReportExit(code) => {
                 let mut pod = self.objects[&id].clone();
-                let ended = json!({"terminated": {"exitCode": code, "finishedAt": at}});
-                let containers = container_status(&pod, restart_count(&pod), ended);
+                let terminated_state = json!({"terminated": {"exitCode": code, "finishedAt": at}});
+                let containers = container_status(&pod, restart_count(&pod), terminated_state);
                 let phase = if code == 0 { "Succeeded" } else { "Failed" };
                 pod["status"]["phase"] = json!(phase);
                 pod["status"]["containerStatuses"] = containers;
@@ -303,12 +303,12 @@ impl World {
         let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
         let names = volumes.filter_map(|volume| {
             let claim = volume["persistentVolumeClaim"]["claimName"].as_str();
-            let own = || {
+            let ephemeral_name = || {
                 let name = volume["name"].as_str()?;
                 volume.get("ephemeral")?;
                 Some(ephemeral_claim(&key.name, name))
             };
-            claim.map(str::to_owned).or_else(own)
+            claim.map(str::to_owned).or_else(ephemeral_name)
         });
         let claims = names.filter_map(|name| {
             let claim = self.get(kinds::PERSISTENT_VOLUME_CLAIM, &key.namespace, &name)?;
@@ -316,7 +316,7 @@ impl World {
             Some((meta::uid(claim).to_owned(), claim_key))
         });
         let claims: BTreeMap<String, ObjectKey> = claims.collect();
-        let disks = self.disks_of(&pod);
+        let disks = self.attachable_volumes_of(&pod);
         let label = |name: &str| meta::label(&pod, name).unwrap_or_default().to_owned();
         let work = (label("app"), label(INDEX));
         let uid = meta::uid(&pod).to_owned();
@@ -325,13 +325,13 @@ impl World {
             return;
         };
         let task = machines.tasks.get(&work.0);
-        let running = Running {
+        let running = RunningPod {
             pod: key,
             uid: uid.clone(),
             node: node.to_owned(),
             claims,
             disks,
-            ends: task.map(|task| self.now + SignedDuration::from_secs(task.seconds)),
+            completes_at: task.map(|task| self.now + SignedDuration::from_secs(task.seconds)),
             work,
         };
         machines.running.insert(uid.clone(), running);

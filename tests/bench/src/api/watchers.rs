@@ -22,18 +22,18 @@ const EVENT: &str = "event-";
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Connections are opened in batches of this size, because the servers close connections that send no request.
 const CONNECT_BATCH_SIZE: usize = 50;
-/// Open files that this process and the servers need in addition to the watch connections.
+/// Number of file descriptors that this process and the servers need in addition to the watch connections.
 const OTHER_FILES: u64 = 1024;
 
 /// Raises the open file limit of this process and its children to allow one connection per watcher.
 pub fn allow_connections(watchers: u16) -> anyhow::Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    let wanted = u64::from(watchers) + OTHER_FILES;
+    let required = u64::from(watchers) + OTHER_FILES;
     ensure!(
-        wanted <= hard,
-        "{watchers} watchers need {wanted} open files, but the hard limit is {hard}; raise it with `ulimit -Hn`"
+        required <= hard,
+        "{watchers} watchers need {required} open files, but the hard limit is {hard}; raise it with `ulimit -Hn`"
     );
-    setrlimit(Resource::RLIMIT_NOFILE, soft.max(wanted), hard)?;
+    setrlimit(Resource::RLIMIT_NOFILE, soft.max(required), hard)?;
     Ok(())
 }
 

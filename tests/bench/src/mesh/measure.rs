@@ -8,13 +8,13 @@ use tokio::task::JoinSet;
 
 use super::TIMEOUT;
 use super::objects::{Objects, Slice};
-use super::pods::Member;
+use super::pods::SidecarProxy;
 use super::traffic::Caller;
 use crate::control_plane::ControlPlane;
 use crate::process;
 
-/// Interval at which each proxy is polled for a change, and so the largest measurement error. With faster polling, 100
-/// proxies would spend more CPU on responses than on the change.
+/// Interval at which each proxy is polled for a change, which is also the largest measurement error. With faster
+/// polling, 100 proxies would spend more CPU on answering polls than on applying the change.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Pause between changes, so that servers and proxies are idle for each one.
 const CHANGE_PAUSE: Duration = Duration::from_millis(50);
@@ -31,8 +31,8 @@ pub struct Memory {
 
 impl Memory {
     /// Calls every Service that the workload uses, then reads the proxy's memory usage.
-    pub async fn of(member: &mut Member) -> anyhow::Result<Memory> {
-        for caller in &mut member.callers {
+    pub async fn measure(sidecar: &mut SidecarProxy) -> anyhow::Result<Memory> {
+        for caller in &mut sidecar.callers {
             for _ in 0..CALLS {
                 let response = caller.call().await?;
                 ensure!(
@@ -43,8 +43,8 @@ impl Memory {
             }
         }
         Ok(Memory {
-            resident_bytes: member.process.resident_bytes()?,
-            proportional_bytes: member.process.proportional_bytes()?,
+            resident_bytes: sidecar.process.resident_bytes()?,
+            proportional_bytes: sidecar.process.proportional_bytes()?,
         })
     }
 }
@@ -52,13 +52,13 @@ impl Memory {
 /// Route propagation latencies, from just before the write until a request through the proxy sees the change.
 pub struct RouteChanges {
     /// Sorted latencies for every proxy and change.
-    pub each: Vec<Duration>,
+    pub latencies: Vec<Duration>,
     /// Sorted latencies of the slowest proxy for each change.
-    pub last: Vec<Duration>,
+    pub slowest_latencies: Vec<Duration>,
     /// Sorted times until the write was acknowledged.
-    pub write: Vec<Duration>,
-    /// CPU time per change of all servers. The next fields cover all proxies (including poll responses) and the polling
-    /// client.
+    pub write_latencies: Vec<Duration>,
+    /// CPU time per change, summed over all servers. `proxies_cpu` is the same for all proxies (including their poll
+    /// responses), and `polling_cpu` for the polling client.
     pub servers_cpu: Duration,
     pub proxies_cpu: Duration,
     pub polling_cpu: Duration,
@@ -70,13 +70,13 @@ impl fmt::Display for RouteChanges {
             out,
             "route propagation: p50 {:.1?}, p99 {:.1?}, max {:.1?} (write: p50 {:.1?}, p99 {:.1?}; slowest proxy: \
              p50 {:.1?}; {} changes; CPU: servers {:.1?}, proxies {:.1?}, polling {:.1?})",
-            percentile(&self.each, 50),
-            percentile(&self.each, 99),
-            percentile(&self.each, 100),
-            percentile(&self.write, 50),
-            percentile(&self.write, 99),
-            percentile(&self.last, 50),
-            self.last.len(),
+            percentile(&self.latencies, 50),
+            percentile(&self.latencies, 99),
+            percentile(&self.latencies, 100),
+            percentile(&self.write_latencies, 50),
+            percentile(&self.write_latencies, 99),
+            percentile(&self.slowest_latencies, 50),
+            self.slowest_latencies.len(),
             self.servers_cpu,
             self.proxies_cpu,
             self.polling_cpu,
@@ -94,22 +94,22 @@ pub fn percentile(sorted: &[Duration], percent: usize) -> Duration {
 pub async fn route_changes(
     plane: &ControlPlane,
     objects: &mut Objects,
-    members: &mut [Member],
+    sidecars: &mut [SidecarProxy],
     count: u64,
 ) -> anyhow::Result<RouteChanges> {
     let mut results = RouteChanges {
-        each: Vec::new(),
-        last: Vec::new(),
-        write: Vec::new(),
+        latencies: Vec::new(),
+        slowest_latencies: Vec::new(),
+        write_latencies: Vec::new(),
         servers_cpu: Duration::ZERO,
         proxies_cpu: Duration::ZERO,
         polling_cpu: Duration::ZERO,
     };
     let mut spent = CpuTimes::default();
-    // The first change is an uncounted warm-up that flushes earlier work.
+    // The first change is an uncounted warm-up. Once it is applied, all earlier work has finished.
     for number in 0..=count {
         if number == 1 {
-            spent = CpuTimes::of(plane, members)?;
+            spent = CpuTimes::read(plane, sidecars)?;
         }
         let generation = objects.next_generation();
         let begin = Instant::now();
@@ -117,34 +117,38 @@ pub async fn route_changes(
         let written = begin.elapsed();
         // Polling starts after the write returns, so no latency is reported as lower than the write's.
         let mut polls = JoinSet::new();
-        let callers: Vec<Caller> = members
+        let callers: Vec<Caller> = sidecars
             .iter_mut()
-            .map(|member| member.callers.remove(0))
+            .map(|sidecar| sidecar.callers.remove(0))
             .collect();
         let spread = POLL_INTERVAL / u32::try_from(callers.len().max(1))?;
-        for (at, caller) in callers.into_iter().enumerate() {
-            let first = begin + written + spread * u32::try_from(at)?;
-            polls.spawn(poll_until_applied(at, caller, generation, begin, first));
+        for (index, caller) in callers.into_iter().enumerate() {
+            let first = begin + written + spread * u32::try_from(index)?;
+            polls.spawn(poll_until_applied(index, caller, generation, begin, first));
         }
         let mut times = Vec::new();
         while let Some(done) = polls.join_next().await {
-            let (at, caller, time) = done??;
-            members[at].callers.insert(0, caller);
+            let (index, caller, time) = done??;
+            sidecars[index].callers.insert(0, caller);
             times.push(time);
         }
         if number > 0 {
-            results.write.push(written);
-            results.last.extend(times.iter().max());
-            results.each.append(&mut times);
+            results.write_latencies.push(written);
+            results.slowest_latencies.extend(times.iter().max());
+            results.latencies.append(&mut times);
         }
         tokio::time::sleep(CHANGE_PAUSE).await;
     }
     let changes = u32::try_from(count.max(1))?;
-    let now = CpuTimes::of(plane, members)?;
+    let now = CpuTimes::read(plane, sidecars)?;
     results.servers_cpu = (now.servers - spent.servers) / changes;
     results.proxies_cpu = (now.proxies - spent.proxies) / changes;
-    results.polling_cpu = (now.ours - spent.ours) / changes;
-    for times in [&mut results.each, &mut results.last, &mut results.write] {
+    results.polling_cpu = (now.benchmark - spent.benchmark) / changes;
+    for times in [
+        &mut results.latencies,
+        &mut results.slowest_latencies,
+        &mut results.write_latencies,
+    ] {
         times.sort();
     }
     Ok(results)
@@ -155,22 +159,22 @@ pub async fn route_changes(
 struct CpuTimes {
     servers: Duration,
     proxies: Duration,
-    ours: Duration,
+    benchmark: Duration,
 }
 
 impl CpuTimes {
-    fn of(plane: &ControlPlane, members: &[Member]) -> anyhow::Result<CpuTimes> {
-        let proxies = members.iter().map(|member| member.process.cpu_nanos());
+    fn read(plane: &ControlPlane, sidecars: &[SidecarProxy]) -> anyhow::Result<CpuTimes> {
+        let proxies = sidecars.iter().map(|sidecar| sidecar.process.cpu_nanos());
         Ok(CpuTimes {
             servers: Duration::from_nanos(plane.cpu_nanos()?),
             proxies: Duration::from_nanos(proxies.sum::<anyhow::Result<u64>>()?),
-            ours: Duration::from_nanos(process::own_cpu_nanos()?),
+            benchmark: Duration::from_nanos(process::own_cpu_nanos()?),
         })
     }
 }
 
 async fn poll_until_applied(
-    at: usize,
+    index: usize,
     mut caller: Caller,
     generation: u64,
     begin: Instant,
@@ -190,11 +194,11 @@ async fn poll_until_applied(
             response.status
         );
         if response.generation == Some(generation) {
-            return Ok((at, caller, time));
+            return Ok((index, caller, time));
         }
         if time > TIMEOUT {
             bail!(
-                "timed out: proxy {at} still serves generation {:?}",
+                "timed out: proxy {index} still serves generation {:?}",
                 response.generation
             );
         }
@@ -207,7 +211,8 @@ pub struct EndpointCost {
     pub services: usize,
     /// Cost for a Service that every proxy's workload calls.
     pub called_us: f64,
-    /// Cost for a Service that only the one unscoped proxy receives.
+    /// Cost for a Service that no workload calls. The change is pushed only to the single proxy that has no Sidecar
+    /// resource.
     pub uncalled_us: f64,
     /// Idle CPU usage, as a fraction of a core.
     pub idle: f64,
@@ -228,7 +233,7 @@ impl fmt::Display for EndpointCost {
 }
 
 impl EndpointCost {
-    pub async fn of(
+    pub async fn measure(
         plane: &ControlPlane,
         objects: &mut Objects,
         changes: u32,
@@ -254,8 +259,8 @@ impl EndpointCost {
             tokio::time::sleep(ENDPOINT_PAUSE * 8).await;
             #[allow(clippy::cast_precision_loss)]
             let spent = (plane.cpu_nanos()? - spent) as f64;
-            let rest = idle_nanos * begin.elapsed().as_secs_f64();
-            *to = (spent - rest) / 1e3 / f64::from(changes);
+            let idle_cpu = idle_nanos * begin.elapsed().as_secs_f64();
+            *to = (spent - idle_cpu) / 1e3 / f64::from(changes);
         }
         Ok(cost)
     }

@@ -11,10 +11,10 @@ use trireme_model::kinds;
 
 use super::TIMEOUT;
 
-/// Namespace of the Services and of the workloads that call five of them.
+/// Namespace of all Services and of the workloads with a Sidecar resource. Each workload calls five of the Services.
 pub const NAMESPACE: &str = "shop";
 /// Namespace of workloads without a Sidecar resource, which receive the full configuration.
-pub const WIDE_NAMESPACE: &str = "wide";
+pub const UNSCOPED_NAMESPACE: &str = "wide";
 /// Number of Services that a workload calls.
 pub const CALLED: usize = 5;
 const ENDPOINTS: usize = 10;
@@ -141,7 +141,7 @@ impl Objects {
     }
 
     pub async fn prepare(&self) -> anyhow::Result<()> {
-        for name in [NAMESPACE, WIDE_NAMESPACE] {
+        for name in [NAMESPACE, UNSCOPED_NAMESPACE] {
             let object =
                 json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
             self.client.create(kinds::NAMESPACE, "", &object).await?;
@@ -161,7 +161,7 @@ impl Objects {
             while creating.len() >= CREATE_CONCURRENCY
                 && let Some(done) = creating.join_next().await
             {
-                self.created(done??)?;
+                self.record_cluster_ip(done??)?;
             }
             let client = self.client.clone();
             creating.spawn(async move {
@@ -171,13 +171,13 @@ impl Objects {
             });
         }
         while let Some(done) = creating.join_next().await {
-            self.created(done??)?;
+            self.record_cluster_ip(done??)?;
         }
         self.count = self.count.max(count);
         Ok(())
     }
 
-    fn created(&mut self, (number, service): (usize, Value)) -> anyhow::Result<()> {
+    fn record_cluster_ip(&mut self, (number, service): (usize, Value)) -> anyhow::Result<()> {
         if number < CALLED {
             let address = service["spec"]["clusterIP"].as_str();
             let address = address.context("Service has no cluster IP")?.to_owned();
@@ -241,9 +241,9 @@ impl Objects {
     }
 
     /// Changes the address of one endpoint in a slice.
-    pub async fn change_endpoint(&mut self, of: Slice) -> anyhow::Result<()> {
+    pub async fn change_endpoint(&mut self, target: Slice) -> anyhow::Result<()> {
         self.endpoint += 1;
-        let number = of.service();
+        let number = target.service();
         // Use a different address each time, and one that no other endpoint has.
         let host = 20 + usize::try_from(self.endpoint % 200)?;
         let patch = json!([{

@@ -36,7 +36,7 @@ pub struct Pods {
 }
 
 /// A workload's proxy and the connections through it.
-pub struct Member {
+pub struct SidecarProxy {
     pub process: Process,
     pub name: String,
     /// One client per called Service, connecting from the workload's network namespace.
@@ -44,7 +44,7 @@ pub struct Member {
     network: PodNetwork,
 }
 
-impl Drop for Member {
+impl Drop for SidecarProxy {
     fn drop(&mut self) {
         if let Err(error) = self.network.teardown(&self.name) {
             eprintln!("bench: {error}");
@@ -64,10 +64,10 @@ impl Pods {
         // The proxy runs as an unprivileged user, as in a pod, and needs access to its binary and files.
         let parent = directory.parent().context("directory has no parent")?;
         fs::set_permissions(parent, fs::Permissions::from_mode(0o755))?;
-        let own = directory.join("trireme-proxy");
-        fs::copy(program, &own)?;
+        let binary_copy = directory.join("trireme-proxy");
+        fs::copy(program, &binary_copy)?;
         fs::write(directory.join("root-cert.pem"), &plane.ca_pem)?;
-        for namespace in [objects::NAMESPACE, objects::WIDE_NAMESPACE] {
+        for namespace in [objects::NAMESPACE, objects::UNSCOPED_NAMESPACE] {
             let token = token(plane, namespace, SERVICE_ACCOUNT).await?;
             fs::write(directory.join(format!("{namespace}.token")), token)?;
         }
@@ -77,7 +77,7 @@ impl Pods {
             mtu: Some(1500),
         })?;
         Ok(Pods {
-            program: own,
+            program: binary_copy,
             directory,
             network,
             servers: plane.addresses.clone(),
@@ -87,7 +87,7 @@ impl Pods {
     }
 
     /// Starts a proxy.
-    pub fn start(&mut self, namespace: &str) -> anyhow::Result<Member> {
+    pub fn start(&mut self, namespace: &str) -> anyhow::Result<SidecarProxy> {
         self.count += 1;
         let [high, low] = self.count.to_be_bytes();
         let address = Ipv4Addr::new(10, 42, high, low);
@@ -116,7 +116,7 @@ impl Pods {
         let process = run_in(&path, || Process::start(command, &name))??;
         let callers = self.called.iter();
         let callers = callers.map(|service| Caller::new(path.clone(), service));
-        Ok(Member {
+        Ok(SidecarProxy {
             process,
             callers: callers.collect(),
             name,
@@ -125,7 +125,7 @@ impl Pods {
     }
 }
 
-impl Member {
+impl SidecarProxy {
     /// Waits until the proxy serves every Service.
     pub async fn ready(&mut self) -> anyhow::Result<()> {
         let deadline = Instant::now() + TIMEOUT;

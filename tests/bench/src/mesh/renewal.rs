@@ -33,17 +33,18 @@ pub const LIMIT: Duration = Duration::from_secs(10);
 const REFERENCE_WORKLOADS: u32 = 1000;
 /// Certificate lifetime. Half of it is enough for 1,000 workloads to connect in sequence.
 const CERTIFICATE_TTL: Duration = Duration::from_secs(40);
-/// Number of unscoped workloads. Each holds all Services in this process. With fewer, idle server usage would distort
-/// the per-workload cost.
-const WIDE_WORKLOADS: u16 = 250;
+/// Number of unscoped workloads (those without a Sidecar resource). It is limited because each keeps the configuration
+/// of all Services in this process's memory. With fewer workloads, the servers' idle CPU usage would distort the
+/// per-workload cost.
+const UNSCOPED_WORKLOADS: u16 = 250;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Report {
     pub services: usize,
     /// Results with a Sidecar resource that lists five Services.
-    pub narrow: Renewals,
+    pub scoped: Renewals,
     /// Results without a Sidecar resource.
-    pub wide: Renewals,
+    pub unscoped: Renewals,
 }
 
 /// CPU times, scaled to [`REFERENCE_WORKLOADS`] workloads.
@@ -81,15 +82,15 @@ pub async fn measure(
         .patch(kind, "istio-system", "istio", "", PatchType::Merge, &patch)
         .await?;
     // Dropping the `LocalSet` stops the clients.
-    let of = async |namespace, count| {
+    let measure_in = async |namespace, count| {
         LocalSet::new()
             .run_until(renewals(plane, directory, namespace, count))
             .await
     };
     Ok(Report {
         services,
-        narrow: of(objects::NAMESPACE, workloads).await?,
-        wide: of(objects::WIDE_NAMESPACE, WIDE_WORKLOADS).await?,
+        scoped: measure_in(objects::NAMESPACE, workloads).await?,
+        unscoped: measure_in(objects::UNSCOPED_NAMESPACE, UNSCOPED_WORKLOADS).await?,
     })
 }
 
@@ -111,28 +112,28 @@ async fn renewals(
         let (shared, options) = (workload.shared.clone(), workload.options.clone());
         tokio::task::spawn_local(xds::run(shared, Rc::new(System), options));
     }
-    until_new_keys(&all, vec![None; all.len()]).await?;
+    wait_for_new_keys(&all, vec![None; all.len()]).await?;
     eprintln!("bench: {count} workloads in {namespace} received certificates");
     let begin = Instant::now();
     let before = (plane.cpu_nanos()?, process::own_cpu_nanos()?);
-    until_new_keys(&all, all.iter().map(Workload::key).collect()).await?;
-    let counted = |time: Duration| time * REFERENCE_WORKLOADS / u32::from(count);
+    wait_for_new_keys(&all, all.iter().map(Workload::key).collect()).await?;
+    let scale = |time: Duration| time * REFERENCE_WORKLOADS / u32::from(count);
     let spent = Duration::from_nanos(plane.cpu_nanos()? - before.0);
     // Idle usage does not scale with the number of workloads.
-    let rest = begin.elapsed().mul_f64(idle_nanos / 1e9).min(spent);
+    let idle_cpu = begin.elapsed().mul_f64(idle_nanos / 1e9).min(spent);
     let found = Renewals {
         workloads: count,
-        servers: rest + counted(spent - rest),
-        clients: counted(Duration::from_nanos(process::own_cpu_nanos()? - before.1)),
+        servers: idle_cpu + scale(spent - idle_cpu),
+        clients: scale(Duration::from_nanos(process::own_cpu_nanos()? - before.1)),
     };
     for workload in &all {
         let certificate =
             Identity::current(&workload.shared).map(|it| (it.name, it.remaining_lifetime));
-        let is_right = |(name, left): &(String, Duration)| {
+        let is_expected = |(name, left): &(String, Duration)| {
             *name == workload.identity && !left.is_zero() && *left <= CERTIFICATE_TTL
         };
         ensure!(
-            certificate.as_ref().is_some_and(is_right),
+            certificate.as_ref().is_some_and(is_expected),
             "{} has an unexpected certificate: {certificate:?}",
             workload.identity
         );
@@ -141,7 +142,10 @@ async fn renewals(
 }
 
 /// Waits until every workload has a certificate for a key other than its previous one.
-async fn until_new_keys(all: &[Workload], previous: Vec<Option<Arc<[u8]>>>) -> anyhow::Result<()> {
+async fn wait_for_new_keys(
+    all: &[Workload],
+    previous: Vec<Option<Arc<[u8]>>>,
+) -> anyhow::Result<()> {
     let deadline = Instant::now() + CERTIFICATE_TTL + TIMEOUT;
     let mut waiting: Vec<_> = all.iter().zip(previous).collect();
     loop {

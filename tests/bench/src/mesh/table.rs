@@ -22,9 +22,9 @@ pub struct Report {
     /// Largest RSS of any proxy after all changes.
     pub memory_after_bytes: u64,
     /// Results with a Sidecar resource that lists five Services.
-    pub narrow: RouteChanges,
+    pub scoped: RouteChanges,
     /// Results without a Sidecar resource.
-    pub wide: RouteChanges,
+    pub unscoped: RouteChanges,
     pub costs: Vec<EndpointCost>,
     /// Number of requests that reached the upstream.
     pub served: u64,
@@ -45,7 +45,7 @@ fn milliseconds(time: Duration) -> f64 {
 
 pub fn print(report: Option<&Report>, renewals: &renewal::Report, as_json: bool) {
     if as_json {
-        let of = |it: &Renewals| {
+        let to_json = |it: &Renewals| {
             json!({
                 "workloads": it.workloads,
                 "servers_cpu_s_for_1000": it.servers.as_secs_f64(),
@@ -53,7 +53,8 @@ pub fn print(report: Option<&Report>, renewals: &renewal::Report, as_json: bool)
             })
         };
         let mut all = report.map_or_else(|| json!({}), values);
-        all["renewals"] = json!({"five": of(&renewals.narrow), "all": of(&renewals.wide)});
+        all["renewals"] =
+            json!({"five": to_json(&renewals.scoped), "all": to_json(&renewals.unscoped)});
         println!("{all:#}");
         return;
     }
@@ -69,8 +70,8 @@ fn print_renewals(report: &renewal::Report) {
         format!("1,000 certificates renewed, {} services", report.services)
     );
     for (name, renewals) in [
-        ("scoped to 5 services (Sidecar)", &report.narrow),
-        ("unscoped", &report.wide),
+        ("scoped to 5 services (Sidecar)", &report.scoped),
+        ("unscoped", &report.unscoped),
     ] {
         let verdict = verdict_label(renewals.check().is_ok());
         let limit = format!("servers {} s: {verdict}", renewal::LIMIT.as_secs());
@@ -98,8 +99,8 @@ fn print_configuration(report: &Report) {
         "scoped to 5 services (Sidecar), calls 5",
         "unscoped, calls 5",
     ];
-    for (at, memory) in report.memory.iter().enumerate() {
-        let limit = if at == 0 {
+    for (index, memory) in report.memory.iter().enumerate() {
+        let limit = if index == 0 {
             format!(
                 "12 MB: {}",
                 verdict_label(memory.resident_bytes <= MEMORY_LIMIT_BYTES)
@@ -109,7 +110,7 @@ fn print_configuration(report: &Report) {
         };
         println!(
             "{:<42} {:>8.1} {:>8.1}  {limit}",
-            names[at.min(1)],
+            names[index.min(1)],
             mib(memory.resident_bytes),
             mib(memory.proportional_bytes),
         );
@@ -126,12 +127,12 @@ fn print_configuration(report: &Report) {
     for (name, changes, limited) in [
         (
             "proxies scoped to 5 services (Sidecar)",
-            &report.narrow,
+            &report.scoped,
             true,
         ),
-        ("unscoped proxies", &report.wide, false),
+        ("unscoped proxies", &report.unscoped, false),
     ] {
-        let p99 = percentile(&changes.each, 99);
+        let p99 = percentile(&changes.latencies, 99);
         let limit = if limited {
             format!("p99 100 ms: {}", verdict_label(p99 <= CHANGE_LIMIT))
         } else {
@@ -139,15 +140,15 @@ fn print_configuration(report: &Report) {
         };
         println!(
             "{name:<43} {:>6.1} {:>8.1} {:>8.1} {:>9.1} {:>14.1} {:>18.1} {:>11.1} {:>10.1} {:>8}  {limit}",
-            milliseconds(percentile(&changes.each, 50)),
+            milliseconds(percentile(&changes.latencies, 50)),
             milliseconds(p99),
-            milliseconds(percentile(&changes.each, 100)),
-            milliseconds(percentile(&changes.write, 50)),
-            milliseconds(percentile(&changes.last, 50)),
+            milliseconds(percentile(&changes.latencies, 100)),
+            milliseconds(percentile(&changes.write_latencies, 50)),
+            milliseconds(percentile(&changes.slowest_latencies, 50)),
             milliseconds(changes.servers_cpu),
             milliseconds(changes.proxies_cpu),
             milliseconds(changes.polling_cpu),
-            changes.last.len(),
+            changes.slowest_latencies.len(),
         );
     }
     println!(
@@ -176,15 +177,15 @@ fn values(report: &Report) -> Value {
         .collect();
     let changes = |changes: &RouteChanges| {
         json!({
-            "p50_ms": milliseconds(percentile(&changes.each, 50)),
-            "p99_ms": milliseconds(percentile(&changes.each, 99)),
-            "max_ms": milliseconds(percentile(&changes.each, 100)),
-            "write_p50_ms": milliseconds(percentile(&changes.write, 50)),
-            "last_proxy_p50_ms": milliseconds(percentile(&changes.last, 50)),
+            "p50_ms": milliseconds(percentile(&changes.latencies, 50)),
+            "p99_ms": milliseconds(percentile(&changes.latencies, 99)),
+            "max_ms": milliseconds(percentile(&changes.latencies, 100)),
+            "write_p50_ms": milliseconds(percentile(&changes.write_latencies, 50)),
+            "last_proxy_p50_ms": milliseconds(percentile(&changes.slowest_latencies, 50)),
             "servers_cpu_ms": milliseconds(changes.servers_cpu),
             "proxies_cpu_ms": milliseconds(changes.proxies_cpu),
             "asking_cpu_ms": milliseconds(changes.polling_cpu),
-            "changes": changes.last.len(),
+            "changes": changes.slowest_latencies.len(),
         })
     };
     let costs: Vec<Value> = report
@@ -204,7 +205,7 @@ fn values(report: &Report) -> Value {
         "servers": report.servers,
         "proxies": report.proxies,
         "memory": {"five": memory.first(), "all": memory.get(1), "after_changes_rss_bytes": report.memory_after_bytes},
-        "route_change": {"five": changes(&report.narrow), "all": changes(&report.wide)},
+        "route_change": {"five": changes(&report.scoped), "all": changes(&report.unscoped)},
         "endpoint_change": costs,
         "requests_served": report.served,
     })

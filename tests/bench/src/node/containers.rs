@@ -47,7 +47,7 @@ pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Metric>> {
     let (_, config) = fixture.start("ours-0").await?;
     let mut peers: Vec<(&str, Vec<Duration>)> = Vec::new();
     for peer in PEERS {
-        match fixture.start_by(peer, 0, config.clone()) {
+        match fixture.start_with_peer(peer, 0, config.clone()) {
             Ok(_) => peers.push((peer, Vec::new())),
             // crun does not support hosts with a hybrid cgroup v1 and v2 hierarchy.
             Err(error) => eprintln!("bench: skipping {peer}, which fails on this host: {error}"),
@@ -58,12 +58,12 @@ pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Metric>> {
         let (time, config) = fixture.start(&format!("ours-{round}")).await?;
         ours.push(time);
         for (peer, times) in &mut peers {
-            times.push(fixture.start_by(peer, round, config.clone())?);
+            times.push(fixture.start_with_peer(peer, round, config.clone())?);
         }
     }
     ours.sort_unstable();
-    let own = percentile(&ours, 50);
-    let mut metrics = vec![Metric::time("container start, p50", own)];
+    let trireme_median = percentile(&ours, 50);
+    let mut metrics = vec![Metric::time("container start, p50", trireme_median)];
     for (peer, mut times) in peers {
         times.sort_unstable();
         let median = percentile(&times, 50);
@@ -73,7 +73,7 @@ pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Metric>> {
         ));
         metrics.push(Metric::ratio(
             format!("container start to {peer}'s"),
-            own,
+            trireme_median,
             median,
         ));
     }
@@ -130,20 +130,25 @@ impl Fixture {
     }
 
     /// Starts and deletes a container with another runtime. Returns the startup time.
-    fn start_by(&self, peer: &str, round: u32, mut config: Value) -> anyhow::Result<Duration> {
+    fn start_with_peer(
+        &self,
+        peer: &str,
+        round: u32,
+        mut config: Value,
+    ) -> anyhow::Result<Duration> {
         let (bundle, id) = (self.path(peer), format!("{peer}-{round}"));
         config["ociVersion"] = "1.0.2".into();
         config["root"]["path"] = "rootfs".into();
         drop_nulls(&mut config);
         // The cgroup path also appears in the mounts, so replace it everywhere.
         let ours = config["linux"]["cgroupsPath"].as_str();
-        let (ours, its) = (
+        let (ours, peer_cgroup) = (
             ours.context("OCI configuration has no cgroupsPath")?,
             format!("{}/{id}", self.cgroup.path()),
         );
         std::fs::write(
             bundle.join("config.json"),
-            config.to_string().replace(ours, &its),
+            config.to_string().replace(ours, &peer_cgroup),
         )?;
         let run: [&OsStr; 5] = [
             "run".as_ref(),

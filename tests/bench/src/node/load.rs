@@ -21,7 +21,7 @@ pub struct LoadResults {
 }
 
 impl LoadResults {
-    fn count(&mut self, done: Result<anyhow::Result<Duration>, JoinError>) {
+    fn record(&mut self, done: Result<anyhow::Result<Duration>, JoinError>) {
         match done {
             Ok(Ok(time)) => self.latencies.push(time),
             Ok(Err(error)) => self.failed.push(error),
@@ -33,22 +33,22 @@ impl LoadResults {
 /// Sends `rate` requests per second until `end` is cancelled, then waits for outstanding responses.
 pub async fn run(to: SocketAddr, rate: u32, end: CancellationToken) -> LoadResults {
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / rate);
-    let mut served = LoadResults::default();
+    let mut results = LoadResults::default();
     let mut in_flight = JoinSet::new();
     loop {
         tokio::select! {
             _ = ticks.tick() => {
                 in_flight.spawn(request(to));
             }
-            Some(done) = in_flight.join_next() => served.count(done),
+            Some(done) = in_flight.join_next() => results.record(done),
             () = end.cancelled() => break,
         }
     }
     while let Some(done) = in_flight.join_next().await {
-        served.count(done);
+        results.record(done);
     }
-    served.latencies.sort_unstable();
-    served
+    results.latencies.sort_unstable();
+    results
 }
 
 /// Sends one request and returns its latency.

@@ -1,7 +1,7 @@
 //! Memory usage of the node agent and shims while many pods run.
 //!
-//! The limits concern what a process adds to the host (PSS). RSS is reported too; it counts shared pages, such as the
-//! shim binary, in every process.
+//! PSS is the memory that a process adds to the host. RSS is reported too; it counts shared pages, such as the shim
+//! binary, in every process. The agent's limit applies to PSS, and the shims' limit to RSS.
 
 use std::path::Path;
 use std::time::Duration;

@@ -19,9 +19,10 @@ pub const NAMESPACE: &str = "default";
 pub const IMAGE: &str = "trireme.local/hello:latest";
 /// Pause between sequential pod starts, so that the servers and node are idle for each one.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Limit for the median of sequential starts. The next two limit their p99, and 100 concurrent starts.
+/// Limit for the median latency of sequential pod starts. `P99_LIMIT_MS` limits their p99, and `AT_ONCE_LIMIT_MS` the
+/// total time for 100 concurrent starts.
 const MEDIAN_LIMIT_MS: f64 = 60.0;
-const SLOW_LIMIT_MS: f64 = 300.0;
+const P99_LIMIT_MS: f64 = 300.0;
 const AT_ONCE_LIMIT_MS: f64 = 10_000.0;
 
 /// Watches all pods in the namespace.
@@ -124,17 +125,17 @@ impl Pods {
         let [written, bound, running] = times;
         let mut metrics = Vec::new();
         for percent in [10, 25, 50, 75, 90, 95, 99, 100] {
-            let what = format!("pod created -> running, p{percent} of {count}, one at a time");
-            let metric = Metric::time(what, percentile(&running, percent));
+            let label = format!("pod created -> running, p{percent} of {count}, one at a time");
+            let metric = Metric::time(label, percentile(&running, percent));
             metrics.push(match percent {
                 50 => metric.at_most(MEDIAN_LIMIT_MS),
-                99 => metric.at_most(SLOW_LIMIT_MS),
+                99 => metric.at_most(P99_LIMIT_MS),
                 _ => metric,
             });
         }
         for (step, list) in [("written", written), ("bound to its node", bound)] {
-            let what = format!("pod created -> {step}, p50");
-            metrics.push(Metric::time(what, percentile(&list, 50)));
+            let label = format!("pod created -> {step}, p50");
+            metrics.push(Metric::time(label, percentile(&list, 50)));
         }
         Ok(metrics)
     }
@@ -167,28 +168,28 @@ impl Pods {
             anyhow::Ok(begin.elapsed())
         };
         let both = async { tokio::try_join!(written, running) };
-        let ((), took) = with_timeout("all pods to be running", both).await?;
+        let ((), elapsed) = with_timeout("all pods to be running", both).await?;
         self.running.extend(names);
-        let what = format!("{count} pods created at once -> all running");
-        Ok(Metric::time(what, took).at_most(AT_ONCE_LIMIT_MS))
+        let label = format!("{count} pods created at once -> all running");
+        Ok(Metric::time(label, elapsed).at_most(AT_ONCE_LIMIT_MS))
     }
 
     /// Deletes the running pods and waits until they are removed.
     pub async fn remove_all(&mut self) -> anyhow::Result<()> {
-        let mut leaving = std::mem::take(&mut self.running);
-        for name in &leaving {
+        let mut terminating = std::mem::take(&mut self.running);
+        for name in &terminating {
             let options = DeleteOptions::default();
             let deleted = self.client.delete(kinds::POD, NAMESPACE, name, &options);
             deleted.await?;
         }
-        let gone = async {
-            while !leaving.is_empty() {
+        let deletion = async {
+            while !terminating.is_empty() {
                 if let Change::Delete(pod) = self.changed().await? {
-                    leaving.remove(meta::name(&pod));
+                    terminating.remove(meta::name(&pod));
                 }
             }
             anyhow::Ok(())
         };
-        with_timeout("the pods to be deleted", gone).await
+        with_timeout("the pods to be deleted", deletion).await
     }
 }

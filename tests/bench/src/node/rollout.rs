@@ -77,34 +77,34 @@ pub async fn measure(cluster: &Cluster, replicas: u32, rate: u32) -> anyhow::Res
         .patch(kinds::DEPLOYMENT, NAMESPACE, NAME, "", kind, &change)
         .await?;
     with_timeout("the rolling update", wait_for_rollout(client, replicas)).await?;
-    let took = begin.elapsed();
+    let elapsed = begin.elapsed();
     with_timeout(
         "the old pods to be deleted",
         wait_for_old_pods_deleted(client, replicas),
     )
     .await?;
     end.cancel();
-    let served = load.await?;
+    let results = load.await?;
 
-    for error in served.failed.iter().take(3) {
+    for error in results.failed.iter().take(3) {
         eprintln!("bench: a request failed during the update: {error:#}");
     }
-    let (answered, failed) = (served.latencies.len(), served.failed.len());
-    let what = format!("update of {replicas} pods at {rate} requests/s");
+    let (succeeded, failed) = (results.latencies.len(), results.failed.len());
+    let label = format!("update of {replicas} pods at {rate} requests/s");
     Ok(vec![
         Metric::count(
-            format!("{what}: failed of {}", answered + failed),
+            format!("{label}: failed of {}", succeeded + failed),
             u32::try_from(failed)?,
         )
         .at_most(0.0),
-        Metric::time(format!("{what}: took"), took),
+        Metric::time(format!("{label}: took"), elapsed),
         Metric::time(
-            format!("{what}: answer, p50"),
-            percentile(&served.latencies, 50),
+            format!("{label}: answer, p50"),
+            percentile(&results.latencies, 50),
         ),
         Metric::time(
-            format!("{what}: answer, p99"),
-            percentile(&served.latencies, 99),
+            format!("{label}: answer, p99"),
+            percentile(&results.latencies, 99),
         ),
     ])
 }

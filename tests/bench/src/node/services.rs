@@ -122,8 +122,10 @@ fn source_address(node: Ipv4Addr) -> anyhow::Result<Ipv4Addr> {
     // Connecting a UDP socket sends nothing, so the port is arbitrary.
     socket.connect((node, 9))?;
     match socket.local_addr()? {
-        SocketAddr::V4(own) => Ok(*own.ip()),
-        SocketAddr::V6(own) => bail!("expected an IPv4 source address for {node}, got {own}"),
+        SocketAddr::V4(local_address) => Ok(*local_address.ip()),
+        SocketAddr::V6(local_address) => {
+            bail!("expected an IPv4 source address for {node}, got {local_address}")
+        }
     }
 }
 
@@ -133,9 +135,9 @@ async fn change(client: &Client, service: SocketAddr, port: u16) -> anyhow::Resu
     let change = json!({"ports": ports(port)});
     let begin = Instant::now();
     let written = async {
-        let (kind, how) = (kinds::ENDPOINT_SLICE, PatchType::Merge);
+        let (kind, patch_type) = (kinds::ENDPOINT_SLICE, PatchType::Merge);
         client
-            .patch(kind, NAMESPACE, CHANGED, "", how, &change)
+            .patch(kind, NAMESPACE, CHANGED, "", patch_type, &change)
             .await?;
         anyhow::Ok(begin.elapsed())
     };
@@ -166,16 +168,22 @@ pub async fn measure(
     .await?;
 
     // The endpoint is this process, alternating between two ports.
-    let own = source_address(cluster.node.address)?;
+    let local_address = source_address(cluster.node.address)?;
     let mut servers = JoinSet::new();
     let mut endpoints = Vec::new();
     for _ in 0..2 {
-        let listener = TcpListener::bind((own, 0)).await?;
+        let listener = TcpListener::bind((local_address, 0)).await?;
         let port = listener.local_addr()?.port();
         servers.spawn(serve_port(listener, port));
         endpoints.push(port);
     }
-    let created = create(client, &service(CHANGED, "NodePort"), &[own], endpoints[0]).await?;
+    let created = create(
+        client,
+        &service(CHANGED, "NodePort"),
+        &[local_address],
+        endpoints[0],
+    )
+    .await?;
     let port = created["spec"]["ports"][0]["nodePort"].as_u64();
     let port = u16::try_from(port.context("Service has no node port")?)?;
     let address = SocketAddr::from((cluster.node.address, port));
@@ -201,9 +209,9 @@ pub async fn measure(
         list.sort_unstable();
     }
     let [written, applied] = times;
-    let metric = |step: &str, list: &[Duration], share| {
-        let what = format!("an endpoint's change at {services} services -> {step}, p{share}");
-        Metric::time(what, percentile(list, share))
+    let metric = |step: &str, list: &[Duration], percent| {
+        let label = format!("an endpoint's change at {services} services -> {step}, p{percent}");
+        Metric::time(label, percentile(list, percent))
     };
     Ok(vec![
         metric("written", &written, 50),

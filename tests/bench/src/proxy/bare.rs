@@ -1,7 +1,7 @@
-//! Minimal TCP forwarder: the lower bound for a process under the default container seccomp profile. It does one read
-//! and one write per message, with no routing, limits or statistics. Like the proxy, it pauses under load, reads all
-//! sockets before writing, and uses no model-based congestion control. Any cost above this baseline belongs to the
-//! proxy.
+//! Minimal TCP forwarder, which gives the lower bound on forwarding cost for a process under the default container
+//! seccomp profile. It does one read and one write per message, with no routing, limits or statistics. Like the proxy,
+//! it pauses under load to batch events, reads all sockets before writing, and does not use model-based congestion
+//! control (BBR). Any cost above this baseline is the proxy's own overhead.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};

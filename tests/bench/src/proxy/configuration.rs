@@ -258,7 +258,7 @@ pub fn manager(
 
 pub fn upstream_cluster(name: &str, port: u16, http2: bool) -> cluster::Cluster {
     let limit = Some(UInt32Value { value: LIMIT });
-    let mut made = cluster::Cluster {
+    let mut cluster = cluster::Cluster {
         name: name.into(),
         connect_timeout: Some(Duration {
             seconds: 5,
@@ -304,12 +304,12 @@ pub fn upstream_cluster(name: &str, port: u16, http2: bool) -> cluster::Cluster 
             )),
             ..upstreams::HttpProtocolOptions::default()
         };
-        made.typed_extension_protocol_options.insert(
+        cluster.typed_extension_protocol_options.insert(
             "envoy.extensions.upstreams.http.v3.HttpProtocolOptions".into(),
             pack(&options),
         );
     }
-    made
+    cluster
 }
 
 /// Returns the equivalent configuration in the format of `trireme-proxy static`.

@@ -209,13 +209,13 @@ fn read_latency_log(file: &Path) -> anyhow::Result<Vec<f64>> {
     Ok(all)
 }
 
-fn percentile(sorted: &[f64], share: f64) -> f64 {
+fn percentile(sorted: &[f64], quantile: f64) -> f64 {
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         clippy::cast_precision_loss
     )]
-    let at = (sorted.len() as f64 * share) as usize;
+    let at = (sorted.len() as f64 * quantile) as usize;
     sorted
         .get(at.min(sorted.len().saturating_sub(1)))
         .copied()
@@ -283,7 +283,7 @@ pub fn latency(
 /// # Errors
 /// Fails if a connection fails.
 pub async fn hold(address: SocketAddr, count: usize) -> anyhow::Result<Vec<TcpStream>> {
-    let mut held = Vec::with_capacity(count);
+    let mut connections = Vec::with_capacity(count);
     for _ in 0..count {
         let mut stream = TcpStream::connect(address).await?;
         stream
@@ -301,7 +301,7 @@ pub async fn hold(address: SocketAddr, count: usize) -> anyhow::Result<Vec<TcpSt
                 break;
             }
         }
-        held.push(stream);
+        connections.push(stream);
     }
-    Ok(held)
+    Ok(connections)
 }

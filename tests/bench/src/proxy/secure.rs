@@ -138,21 +138,22 @@ pub fn start(
     core: &str,
 ) -> anyhow::Result<Vec<Process>> {
     let listener = |port: u16, filter| {
-        let mut made = manager(
+        let mut listener_config = manager(
             port,
             http::http_connection_manager::CodecType::Http1,
             "next",
             filter,
         );
-        made.name = port.to_string();
-        made
+        listener_config.name = port.to_string();
+        listener_config
     };
-    let mut ending = listener(ports.mutual, None);
-    ending.filter_chains[0].transport_socket = Some(socket(pack(&tls::DownstreamTlsContext {
-        common_tls_context: Some(mtls_context(directory)),
-        require_client_certificate: Some(BoolValue { value: true }),
-        ..Default::default()
-    })));
+    let mut terminating = listener(ports.mutual, None);
+    terminating.filter_chains[0].transport_socket =
+        Some(socket(pack(&tls::DownstreamTlsContext {
+            common_tls_context: Some(mtls_context(directory)),
+            require_client_certificate: Some(BoolValue { value: true }),
+            ..Default::default()
+        })));
     let mut server = upstream_cluster("next", ports.mutual, false);
     server.transport_socket = Some(socket(pack(&tls::UpstreamTlsContext {
         common_tls_context: Some(mtls_context(directory)),
@@ -162,7 +163,7 @@ pub fn start(
     for (port, listeners, cluster) in [
         (
             ports.mutual,
-            vec![ending, listener(ports.policies, Some(policies()))],
+            vec![terminating, listener(ports.policies, Some(policies()))],
             upstream_cluster("next", UPSTREAM_HTTP1, false),
         ),
         (ports.pair, vec![listener(ports.pair, None)], server),

@@ -17,20 +17,20 @@ fn median(mut values: Vec<f64>) -> f64 {
     }
 }
 
-fn of(measured: &[Measurement], value: fn(&Measurement) -> f64) -> f64 {
+fn median_of(measured: &[Measurement], value: fn(&Measurement) -> f64) -> f64 {
     median(measured.iter().map(value).collect())
 }
 
 /// Returns the median of the per-round ratios to Envoy.
 fn ratio(
     ours: &[Measurement],
-    envoys: Option<&[Measurement]>,
+    envoy_results: Option<&[Measurement]>,
     value: fn(&Measurement) -> f64,
 ) -> Option<f64> {
     let ratios: Vec<f64> = ours
         .iter()
-        .zip(envoys?)
-        .map(|(ours, envoys)| value(ours) / value(envoys))
+        .zip(envoy_results?)
+        .map(|(ours, envoy_results)| value(ours) / value(envoy_results))
         .filter(|ratio| !ratio.is_nan())
         .collect();
     (!ratios.is_empty()).then(|| median(ratios))
@@ -51,13 +51,13 @@ pub fn print(rows: &[Row], as_json: bool) {
         "protocol   system      req/s   p50 us   p99 us  CPU us/req   CPU vs. Envoy   p99 vs. Envoy"
     );
     let protocols = rows.first().map_or(0, |row| row.rounds.len());
-    for at in 0..protocols {
+    for index in 0..protocols {
         for row in rows {
-            let (protocol, measured) = &row.rounds[at];
+            let (protocol, measured) = &row.rounds[index];
             if measured.is_empty() {
                 continue;
             }
-            let envoys = envoy.map(|envoy| envoy.rounds[at].1.as_slice());
+            let envoy_results = envoy.map(|envoy| envoy.rounds[index].1.as_slice());
             let show = |ratio: Option<f64>| {
                 ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"))
             };
@@ -65,12 +65,12 @@ pub fn print(rows: &[Row], as_json: bool) {
                 "{:<10} {:<8} {:>8.0} {:>8.0} {:>8.0} {:>11.1} {:>15} {:>15}",
                 protocol.to_string(),
                 row.system.to_string(),
-                of(measured, |one| one.requests_per_second),
-                of(measured, |one| one.p50_us),
-                of(measured, |one| one.p99_us),
-                of(measured, |one| one.cpu_us),
-                show(ratio(measured, envoys, |one| one.cpu_us)),
-                show(ratio(measured, envoys, |one| one.p99_us)),
+                median_of(measured, |one| one.requests_per_second),
+                median_of(measured, |one| one.p50_us),
+                median_of(measured, |one| one.p99_us),
+                median_of(measured, |one| one.cpu_us),
+                show(ratio(measured, envoy_results, |one| one.cpu_us)),
+                show(ratio(measured, envoy_results, |one| one.p99_us)),
             );
         }
     }
@@ -81,7 +81,7 @@ pub fn print(rows: &[Row], as_json: bool) {
             "{:<8} {:>9.1} {:>22.1} {:>37.0}",
             row.system.to_string(),
             mib(row.idle_bytes),
-            mib(row.held_bytes),
+            mib(row.with_connections_bytes),
             median(row.added_us.clone()),
         );
     }
@@ -96,16 +96,16 @@ fn values(rows: &[Row], envoy: Option<&Row>) -> Value {
                 .iter()
                 .enumerate()
                 .filter(|(_, (_, measured))| !measured.is_empty())
-                .map(|(at, (protocol, measured))| {
-                    let envoys = envoy.map(|envoy| envoy.rounds[at].1.as_slice());
+                .map(|(index, (protocol, measured))| {
+                    let envoy_results = envoy.map(|envoy| envoy.rounds[index].1.as_slice());
                     json!({
                         "protocol": protocol.to_string(),
-                        "requests_per_second": of(measured, |one| one.requests_per_second),
-                        "p50_us": of(measured, |one| one.p50_us),
-                        "p99_us": of(measured, |one| one.p99_us),
-                        "cpu_us_per_request": of(measured, |one| one.cpu_us),
-                        "cpu_to_envoy": ratio(measured, envoys, |one| one.cpu_us),
-                        "p99_to_envoy": ratio(measured, envoys, |one| one.p99_us),
+                        "requests_per_second": median_of(measured, |one| one.requests_per_second),
+                        "p50_us": median_of(measured, |one| one.p50_us),
+                        "p99_us": median_of(measured, |one| one.p99_us),
+                        "cpu_us_per_request": median_of(measured, |one| one.cpu_us),
+                        "cpu_to_envoy": ratio(measured, envoy_results, |one| one.cpu_us),
+                        "p99_to_envoy": ratio(measured, envoy_results, |one| one.p99_us),
                     })
                 })
                 .collect();
@@ -113,7 +113,7 @@ fn values(rows: &[Row], envoy: Option<&Row>) -> Value {
                 "system": row.system.to_string(),
                 "protocols": protocols,
                 "idle_mib": mib(row.idle_bytes),
-                "held_mib": mib(row.held_bytes),
+                "held_mib": mib(row.with_connections_bytes),
                 "added_latency_us": median(row.added_us.clone()),
             })
         })

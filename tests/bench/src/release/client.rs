@@ -58,7 +58,7 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Response<Incoming>> {
-        let what = format!("{method} {path}");
+        let request_line = format!("{method} {path}");
         let body = body.map(ToString::to_string).unwrap_or_default();
         let request = Request::builder()
             .method(method)
@@ -67,18 +67,24 @@ impl Client {
             .header(header::CONTENT_TYPE, JSON)
             .header(header::ACCEPT, accept)
             .body(Full::new(Bytes::from(body)))?;
-        self.requests.ready().await.with_context(|| what.clone())?;
+        self.requests
+            .ready()
+            .await
+            .with_context(|| request_line.clone())?;
         let response = self
             .requests
             .send_request(request)
             .await
-            .with_context(|| what.clone())?;
+            .with_context(|| request_line.clone())?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
         let body = response.into_body().collect().await?.to_bytes();
-        bail!("{what}: {status}: {}", String::from_utf8_lossy(&body));
+        bail!(
+            "{request_line}: {status}: {}",
+            String::from_utf8_lossy(&body)
+        );
     }
 
     pub async fn create(&mut self, namespace: &str, name: &str) -> anyhow::Result<()> {

@@ -50,7 +50,7 @@ pub struct Load {
 
 impl Load {
     /// Creates the namespaces and the objects that are listed.
-    pub async fn begin(plane: ControlPlane, listed: usize) -> anyhow::Result<Load> {
+    pub async fn new(plane: ControlPlane, listed: usize) -> anyhow::Result<Load> {
         let mut tls = plane.tls.clone();
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
         let mut load = Load {
@@ -97,9 +97,9 @@ impl Load {
         let mut clients = self.clients(clients).await?;
         if write == Write::Update {
             for (n, client) in clients.iter_mut().enumerate() {
-                for own in 0..OBJECTS_PER_CLIENT {
+                for object_index in 0..OBJECTS_PER_CLIENT {
                     client
-                        .create(WRITTEN, &format!("run-{}-{n}-{own}", self.runs))
+                        .create(WRITTEN, &format!("run-{}-{n}-{object_index}", self.runs))
                         .await?;
                     self.objects += 1;
                 }
@@ -161,9 +161,9 @@ impl Load {
         Ok((begin.elapsed() / times, cpu / times))
     }
 
-    /// Creates objects until there are `wanted`.
-    pub async fn grow(&mut self, wanted: usize) -> anyhow::Result<()> {
-        self.create_objects(WRITTEN, wanted.saturating_sub(self.objects))
+    /// Creates objects until there are `target`.
+    pub async fn grow(&mut self, target: usize) -> anyhow::Result<()> {
+        self.create_objects(WRITTEN, target.saturating_sub(self.objects))
             .await
     }
 

@@ -6,14 +6,14 @@ use serde_json::{Value, json};
 
 /// The direction in which a metric counts as a regression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Worse {
+pub enum RegressionDirection {
     Less,
     More,
 }
 
 struct Row {
     name: String,
-    worse: Worse,
+    worse: RegressionDirection,
     digits: usize,
     /// Measurements of the released and the current binary. Values at the same index were measured back to back.
     measured: [Vec<f64>; 2],
@@ -48,21 +48,28 @@ impl Row {
     }
 
     /// Returns true if three quarters of the rounds show a regression, which rarely happens by chance.
-    fn is_worse(&self) -> bool {
+    fn is_regression(&self) -> bool {
         let ratios = self.ratios();
         let quarter = ratios.len() / 4;
         match self.worse {
-            Worse::Less => ratios[ratios.len() - 1 - quarter] < 1.0 - NOISE_THRESHOLD,
-            Worse::More => ratios[quarter] > 1.0 + NOISE_THRESHOLD,
+            RegressionDirection::Less => ratios[ratios.len() - 1 - quarter] < 1.0 - NOISE_THRESHOLD,
+            RegressionDirection::More => ratios[quarter] > 1.0 + NOISE_THRESHOLD,
         }
     }
 }
 
 impl Report {
     /// Adds a measurement of the released binary (`side` 0) or the current one (`side` 1).
-    pub fn add(&mut self, name: &str, worse: Worse, digits: usize, side: usize, value: f64) {
-        let known = self.rows.iter().position(|row| row.name == name);
-        let at = known.unwrap_or_else(|| {
+    pub fn add(
+        &mut self,
+        name: &str,
+        worse: RegressionDirection,
+        digits: usize,
+        side: usize,
+        value: f64,
+    ) {
+        let existing = self.rows.iter().position(|row| row.name == name);
+        let index = existing.unwrap_or_else(|| {
             self.rows.push(Row {
                 name: name.to_owned(),
                 worse,
@@ -71,7 +78,7 @@ impl Report {
             });
             self.rows.len() - 1
         });
-        self.rows[at].measured[side].push(value);
+        self.rows[index].measured[side].push(value);
     }
 
     pub fn print(&self, as_json: bool) {
@@ -105,7 +112,7 @@ impl Report {
                 median(&ratios),
                 ratios[0],
                 ratios[ratios.len() - 1],
-                if row.is_worse() { "  WORSE" } else { "" },
+                if row.is_regression() { "  WORSE" } else { "" },
                 digits = row.digits,
             );
         }
@@ -116,7 +123,7 @@ impl Report {
         let row = |row: &Row| {
             let [old, new] = &row.measured;
             json!({"name": row.name, "old": median(old), "new": median(new), "ratio": median(&row.ratios()),
-                "ratios": row.ratios(), "worse": row.is_worse()})
+                "ratios": row.ratios(), "worse": row.is_regression()})
         };
         self.rows.iter().map(row).collect()
     }
@@ -134,12 +141,15 @@ mod tests {
                 report.add("it", worse, 0, 0, 100.0);
                 report.add("it", worse, 0, 1, 100.0 * ratio);
             }
-            report.rows[0].is_worse()
+            report.rows[0].is_regression()
         };
-        assert!(worse(Worse::More, [1.1, 0.9, 1.2, 1.1, 1.3]));
-        assert!(!worse(Worse::More, [1.1, 0.9, 0.95, 1.1, 1.3]));
-        assert!(!worse(Worse::More, [1.01; 5]));
-        assert!(!worse(Worse::Less, [1.1, 0.9, 1.2, 1.1, 1.3]));
-        assert!(worse(Worse::Less, [0.8, 0.9, 1.2, 0.7, 0.95]));
+        assert!(worse(RegressionDirection::More, [1.1, 0.9, 1.2, 1.1, 1.3]));
+        assert!(!worse(
+            RegressionDirection::More,
+            [1.1, 0.9, 0.95, 1.1, 1.3]
+        ));
+        assert!(!worse(RegressionDirection::More, [1.01; 5]));
+        assert!(!worse(RegressionDirection::Less, [1.1, 0.9, 1.2, 1.1, 1.3]));
+        assert!(worse(RegressionDirection::Less, [0.8, 0.9, 1.2, 0.7, 0.95]));
     }
 }

@@ -11,12 +11,14 @@ use trireme_model::meta;
 use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 
 use super::workloads::{
-    BEFORE, CLASS, IMPORTANT, MEASURED, PREEMPTOR_INTERVAL, PRIORITY, SCHEDULER, Workload,
+    BEFORE, HIGH_PRIORITY, MEASURED, PREEMPTOR_INTERVAL, PRIORITY, PRIORITY_CLASS_NAME, SCHEDULER,
+    Workload,
 };
 
 /// Number of concurrent create requests.
 const CREATE_CONCURRENCY: usize = 64;
-/// Timeout for any awaited condition. The last workload must first schedule 20,000 pods.
+/// Timeout for every wait in this benchmark. It is long because the preemption workload must first schedule 20,000
+/// pods.
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between polls of one pod. 100 requests per second are a negligible load.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -35,10 +37,10 @@ impl<'a> Cluster<'a> {
     pub async fn prepare(&self, nodes: u32) -> anyhow::Result<()> {
         let class = json!({
             "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass",
-            "metadata": {"name": CLASS}, "value": PRIORITY,
+            "metadata": {"name": PRIORITY_CLASS_NAME}, "value": PRIORITY,
         });
         self.create(kinds::PRIORITY_CLASS, vec![class]).await?;
-        for name in [BEFORE, MEASURED, IMPORTANT] {
+        for name in [BEFORE, MEASURED, HIGH_PRIORITY] {
             let namespace =
                 json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
             self.create(kinds::NAMESPACE, vec![namespace]).await?;
@@ -48,7 +50,7 @@ impl<'a> Cluster<'a> {
         let nodes = (0..nodes).map(|number| self.workload.node(number));
         self.create(kinds::NODE, nodes.collect()).await?;
         self.create(kinds::POD, self.workload.pods_before()).await?;
-        self.bound(BEFORE, self.workload.before).await?;
+        self.wait_until_bound(BEFORE, self.workload.before).await?;
         self.create(kinds::POD, self.workload.measured_pods()).await
     }
 
@@ -96,7 +98,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Adds the scheduler profile that the measured pods name.
+    /// Adds the scheduler profile that the measured pods request in `schedulerName`.
     pub async fn enable_scheduler(&self) -> anyhow::Result<()> {
         let file = json!({
             "apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration",
@@ -117,25 +119,26 @@ impl<'a> Cluster<'a> {
             if !preempts {
                 return Ok(());
             }
-            let mut every = tokio::time::interval(PREEMPTOR_INTERVAL);
+            let mut ticks = tokio::time::interval(PREEMPTOR_INTERVAL);
             let mut number = 0;
             loop {
-                every.tick().await;
+                ticks.tick().await;
                 let pod = Workload::preemptor_pod(number);
-                client.create(kinds::POD, IMPORTANT, &pod).await?;
+                client.create(kinds::POD, HIGH_PRIORITY, &pod).await?;
                 number += 1;
             }
         })
     }
 
     /// Waits until every measured pod is bound.
-    pub async fn all_bound(&self) -> anyhow::Result<()> {
-        self.bound(MEASURED, self.workload.measured).await
+    pub async fn wait_until_all_bound(&self) -> anyhow::Result<()> {
+        self.wait_until_bound(MEASURED, self.workload.measured)
+            .await
     }
 
     /// Waits until all pods in a namespace are bound. Polls the last pod, which is cheap, and then lists unbound pods
     /// to confirm.
-    async fn bound(&self, namespace: &str, pods: usize) -> anyhow::Result<()> {
+    async fn wait_until_bound(&self, namespace: &str, pods: usize) -> anyhow::Result<()> {
         let mut last = format!("pod-{:05}", pods.saturating_sub(1));
         let waiting = ListOptions {
             namespace: Some(namespace.to_owned()),
@@ -146,8 +149,8 @@ impl<'a> Cluster<'a> {
             let has_node = |pod: &Value| pod["spec"]["nodeName"].is_string();
             self.wait_for(kinds::POD, namespace, &last, has_node)
                 .await?;
-            let left = self.client.list(kinds::POD, &waiting).await?;
-            match left.items.last() {
+            let unbound = self.client.list(kinds::POD, &waiting).await?;
+            match unbound.items.last() {
                 None => return Ok(()),
                 Some(pod) => last = meta::name(pod).to_owned(),
             }
@@ -164,8 +167,8 @@ impl<'a> Cluster<'a> {
         );
         let before = self.list(BEFORE).await?;
         self.workload.check(&measured, &before)?;
-        let important = self.list(IMPORTANT).await?.into_iter();
-        let placed = important
+        let high_priority = self.list(HIGH_PRIORITY).await?.into_iter();
+        let placed = high_priority
             .filter(|pod| pod["spec"]["nodeName"].is_string())
             .count();
         ensure!(

@@ -20,7 +20,7 @@ const MAX_PLANS: u64 = 1_000;
 pub fn per_second(workload: &Workload, nodes: u32) -> anyhow::Result<f64> {
     let mut cluster = SimulatedCluster {
         view: View::new(trireme_client::now()),
-        made: 0,
+        created_count: 0,
         spent: Duration::ZERO,
     };
     for number in 0..nodes {
@@ -35,13 +35,13 @@ pub fn per_second(workload: &Workload, nodes: u32) -> anyhow::Result<f64> {
         pod["spec"]["schedulerName"] = Value::Null;
         cluster.add(kinds::POD, pod)?;
     }
-    let important = if workload.preempts { PREEMPTORS } else { 0 };
-    for number in 0..important {
+    let preemptors = if workload.preempts { PREEMPTORS } else { 0 };
+    for number in 0..preemptors {
         let mut pod = Workload::preemptor_pod(number);
         pod["spec"]["priority"] = PRIORITY.into();
         cluster.add(kinds::POD, pod)?;
     }
-    let pods = workload.measured + important;
+    let pods = workload.measured + preemptors;
     cluster.place(pods)?;
     Ok(pods as f64 / cluster.spent.as_secs_f64())
 }
@@ -49,15 +49,15 @@ pub fn per_second(workload: &Workload, nodes: u32) -> anyhow::Result<f64> {
 /// A cluster view to which every scheduling decision is applied immediately.
 struct SimulatedCluster {
     view: View,
-    made: usize,
+    created_count: usize,
     /// CPU time spent on planning.
     spent: Duration,
 }
 
 impl SimulatedCluster {
     fn add(&mut self, kind: &Kind, mut object: Value) -> anyhow::Result<()> {
-        self.made += 1;
-        object["metadata"]["uid"] = format!("uid-{}", self.made).into();
+        self.created_count += 1;
+        object["metadata"]["uid"] = format!("uid-{}", self.created_count).into();
         object["metadata"]["creationTimestamp"] = self.view.now().to_string().into();
         if kind == kinds::POD {
             object["status"] = json!({"phase": "Pending"});

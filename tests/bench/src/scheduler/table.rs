@@ -9,7 +9,7 @@ use super::BindResult;
 pub struct Line {
     pub workload: &'static str,
     /// Target throughput in pods per second.
-    pub wanted: f64,
+    pub target_per_second: f64,
     pub decided_per_second: f64,
     /// `None` if the benchmark ran without servers.
     pub bound: Option<BindResult>,
@@ -21,7 +21,7 @@ impl fmt::Display for Line {
         let Some(bound) = &self.bound else {
             return write!(out, "{name}: {decided:.0} pods/s scheduled in-process");
         };
-        let verdict = match bound.per_second >= self.wanted {
+        let verdict = match bound.per_second >= self.target_per_second {
             true => "ok",
             false => "MISSED",
         };
@@ -29,7 +29,7 @@ impl fmt::Display for Line {
             out,
             "{name}: {:.0} pods/s bound (target {:.0}: {verdict}), {:.0} us of server CPU per pod, {decided:.0} \
              pods/s scheduled in-process",
-            bound.per_second, self.wanted, bound.cpu_micros
+            bound.per_second, self.target_per_second, bound.cpu_micros
         )?;
         match bound.preemptors {
             0 => Ok(()),
@@ -42,7 +42,7 @@ fn value(line: &Line) -> Value {
     let bound = line.bound.as_ref();
     json!({
         "workload": line.workload,
-        "wantedPerSecond": line.wanted,
+        "wantedPerSecond": line.target_per_second,
         "decidedPerSecond": line.decided_per_second,
         "boundPerSecond": bound.map(|it| it.per_second),
         "cpuMicrosEach": bound.map(|it| it.cpu_micros),

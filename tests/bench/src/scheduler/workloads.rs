@@ -7,16 +7,16 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use trireme_model::meta;
 
-/// Namespace of the pods that are bound before timing starts. The next two hold the measured pods and the high-priority
-/// pods.
+/// Namespace of the pods that are bound before timing starts. `MEASURED` holds the measured pods, and `HIGH_PRIORITY`
+/// the high-priority pods.
 pub const BEFORE: &str = "sched-0";
 pub const MEASURED: &str = "sched-1";
-pub const IMPORTANT: &str = "sched-2";
+pub const HIGH_PRIORITY: &str = "sched-2";
 
 /// Scheduler name of the measured pods.
 pub const SCHEDULER: &str = "measured";
 /// PriorityClass of the high-priority pods. `PRIORITY` is its value.
-pub const CLASS: &str = "important";
+pub const PRIORITY_CLASS_NAME: &str = "important";
 pub const PRIORITY: i32 = 10;
 /// Interval at which high-priority pods are created.
 pub const PREEMPTOR_INTERVAL: Duration = Duration::from_millis(200);
@@ -25,7 +25,7 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const MAX_SKEW: usize = 5;
 /// The target throughput is the upstream threshold times this factor.
-const FACTOR: f64 = 10.0;
+const TARGET_FACTOR: f64 = 10.0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
@@ -145,8 +145,8 @@ fn pod(namespace: &str, number: usize, shape: Shape) -> Value {
 
 impl Workload {
     /// Returns the target throughput in pods per second.
-    pub fn wanted(&self) -> f64 {
-        self.upstream_threshold * FACTOR
+    pub fn target_per_second(&self) -> f64 {
+        self.upstream_threshold * TARGET_FACTOR
     }
 
     /// Returns a node that is already marked unreachable, so that no controller needs to update it.
@@ -188,8 +188,8 @@ impl Workload {
 
     /// Returns a high-priority pod that fits only by preemption.
     pub fn preemptor_pod(number: usize) -> Value {
-        let mut pod = pod(IMPORTANT, number, Shape::Default);
-        pod["spec"]["priorityClassName"] = CLASS.into();
+        let mut pod = pod(HIGH_PRIORITY, number, Shape::Default);
+        pod["spec"]["priorityClassName"] = PRIORITY_CLASS_NAME.into();
         pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "3".into();
         pod
     }
@@ -208,21 +208,22 @@ impl Workload {
                 in_zone[number % self.zones.len()] += 1;
             }
         }
-        let most = on_node.values().max().copied().unwrap_or(0);
+        let max_pods = on_node.values().max().copied().unwrap_or(0);
         ensure!(
-            most <= if self.shape == Shape::AntiAffinity {
-                1
-            } else {
-                110
-            },
-            "a node has too many pods: {most}"
+            max_pods
+                <= if self.shape == Shape::AntiAffinity {
+                    1
+                } else {
+                    110
+                },
+            "a node has too many pods: {max_pods}"
         );
         if self.shape == Shape::Spread {
-            let most = in_zone.iter().max().unwrap_or(&0);
-            let fewest = in_zone.iter().min().unwrap_or(&0);
+            let max_pods = in_zone.iter().max().unwrap_or(&0);
+            let min_pods = in_zone.iter().min().unwrap_or(&0);
             ensure!(
-                most - fewest <= MAX_SKEW,
-                "topology spread violated: zones have {fewest} to {most} pods"
+                max_pods - min_pods <= MAX_SKEW,
+                "topology spread violated: zones have {min_pods} to {max_pods} pods"
             );
         }
         Ok(())

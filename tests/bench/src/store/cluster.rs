@@ -127,8 +127,8 @@ impl Cluster {
 
     /// Returns the client address of the leader.
     pub async fn leader(&self) -> anyhow::Result<String> {
-        let began = Instant::now();
-        while began.elapsed() < START_TIMEOUT {
+        let started_at = Instant::now();
+        while started_at.elapsed() < START_TIMEOUT {
             for member in &self.members {
                 if is_leader(&member.client_address).await.unwrap_or(false) {
                     return Ok(member.client_address.clone());
@@ -145,8 +145,8 @@ impl Cluster {
 
     /// Returns the total CPU time of all members.
     pub fn cpu(&self) -> anyhow::Result<Duration> {
-        let each = self.members.iter().map(|member| member.process.id());
-        let nanos: u64 = each.map(process::cpu_nanos).sum::<std::io::Result<_>>()?;
+        let pids = self.members.iter().map(|member| member.process.id());
+        let nanos: u64 = pids.map(process::cpu_nanos).sum::<std::io::Result<_>>()?;
         Ok(Duration::from_nanos(nanos))
     }
 

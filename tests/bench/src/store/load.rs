@@ -82,14 +82,14 @@ impl Load {
             "{}: no write completed",
             cluster.name()
         );
-        let at = |share: f64| {
-            let index = ((latencies.len() - 1) as f64 * share) as usize;
+        let latency_at = |quantile: f64| {
+            let index = ((latencies.len() - 1) as f64 * quantile) as usize;
             latencies[index].as_secs_f64() * 1e3
         };
         Ok(Measurement {
             puts_per_second: latencies.len() as f64 / self.time.as_secs_f64(),
-            p50_ms: at(0.5),
-            p99_ms: at(0.99),
+            p50_ms: latency_at(0.5),
+            p99_ms: latency_at(0.99),
             cpu_us_per_put: cpu.as_secs_f64() * 1e6 / latencies.len() as f64,
             memory_mib: cluster.memory()? as f64 / (1 << 20) as f64,
         })
@@ -106,8 +106,8 @@ async fn client(
     let mut client = KvClient::new(connection);
     let mut latencies = Vec::new();
     for n in 0u64.. {
-        let began = Instant::now();
-        if began >= end {
+        let started_at = Instant::now();
+        if started_at >= end {
             break;
         }
         let key = Bytes::from(format!("{prefix}/{n:08}"));
@@ -117,8 +117,8 @@ async fn client(
                 value: value.clone(),
             })
             .await?;
-        if began >= start {
-            latencies.push(began.elapsed());
+        if started_at >= start {
+            latencies.push(started_at.elapsed());
         }
     }
     Ok(latencies)

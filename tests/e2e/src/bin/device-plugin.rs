@@ -100,17 +100,17 @@ impl DevicePlugin for Plugin {
     }
 
     async fn allocate(&self, request: Request<AllocateRequest>) -> RpcResult<AllocateResponse> {
-        if let Some(refusal) = &self.allocation_error {
-            return Err(Status::unknown(refusal.clone()));
+        if let Some(message) = &self.allocation_error {
+            return Err(Status::unknown(message.clone()));
         }
-        let given = |order: ContainerAllocateRequest| ContainerAllocateResponse {
-            envs: [("GIVEN".to_owned(), order.devices_ids.join(","))].into(),
+        let allocation = |container_request: ContainerAllocateRequest| ContainerAllocateResponse {
+            envs: [("GIVEN".to_owned(), container_request.devices_ids.join(","))].into(),
             mounts: vec![Mount {
                 container_path: "/given".to_owned(),
                 host_path: DIRECTORY.to_owned(),
                 read_only: true,
             }],
-            devices: order
+            devices: container_request
                 .devices_ids
                 .iter()
                 .map(|id| DeviceSpec {
@@ -121,9 +121,9 @@ impl DevicePlugin for Plugin {
                 .collect(),
             ..ContainerAllocateResponse::default()
         };
-        let orders = request.into_inner().container_requests.into_iter();
+        let container_requests = request.into_inner().container_requests.into_iter();
         Ok(Response::new(AllocateResponse {
-            container_responses: orders.map(given).collect(),
+            container_responses: container_requests.map(allocation).collect(),
         }))
     }
 
@@ -172,7 +172,7 @@ async fn run(resource: &str, plugin: &Plugin) -> Result<()> {
     while socket.exists() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    println!("the node has forgotten {resource}");
+    println!("the node has unregistered {resource}");
     serving.abort();
     Ok(())
 }
@@ -180,10 +180,10 @@ async fn run(resource: &str, plugin: &Plugin) -> Result<()> {
 async fn serve(listener: UnixListener, service: DevicePluginServer<Plugin>) {
     while let Ok((stream, _)) = listener.accept().await {
         let service = service.clone();
-        let answer = service_fn(move |request| service.clone().call(request));
+        let handler = service_fn(move |request| service.clone().call(request));
         tokio::spawn(async move {
             let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
-                .serve_connection(TokioIo::new(stream), answer);
+                .serve_connection(TokioIo::new(stream), handler);
             if let Err(error) = served.await {
                 println!("connection closed with an error: {error}");
             }

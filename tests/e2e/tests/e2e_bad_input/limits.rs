@@ -7,23 +7,23 @@ use e2e::rest::Credential;
 use e2e::{Kubectl, Rest, eventually};
 use serde_json::{Value, json};
 
-use super::{CONFIG_MAPS, PODS, TIMEOUT, Table, check, expected_error};
+use super::{CONFIG_MAPS, CaseResults, PODS, TIMEOUT, check, expected_error};
 
 const JSON: &str = "application/json";
 const YAML: &str = "application/yaml";
 const JSON_PATCH: &str = "application/json-patch+json";
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
 
-/// Input that would block, exhaust or crash a server is rejected with the name of the limit.
-pub fn rejected(table: &mut Table, kubectl: &Kubectl, admin: &Rest) -> Result<()> {
+/// Checks that input that would block, exhaust or crash a server is rejected with a message that states the limit.
+pub fn check_rejections(table: &mut CaseResults, kubectl: &Kubectl, admin: &Rest) -> Result<()> {
     let token = kubectl.ok(&["create", "token", "default"])?;
     let unprivileged = &admin.with(Credential::Token(token.trim().to_owned()));
     let deep = format!("spec: {}{}", "[".repeat(40_000), "]".repeat(40_000));
     let aliases = format!("a: &a {}\nb: [{}]", "x".repeat(10_000), "*a,".repeat(1_000));
     let nest = |level: usize| json!({"op": "add", "path": "/a".repeat(level + 1), "value": {}});
     let nesting = Value::from_iter((0..200).map(nest)).to_string();
-    let there = format!("{CONFIG_MAPS}/there");
-    let apply = format!("{there}?fieldManager=test");
+    let existing_path = format!("{CONFIG_MAPS}/there");
+    let apply = format!("{existing_path}?fieldManager=test");
     let selector = format!("{PODS}?fieldSelector={}", "!".repeat(20_000));
     let too_deep = || expected_error(400, "BadRequest", "limit of 127 levels");
     let forbidden = || expected_error(403, "Forbidden", "cannot");
@@ -31,14 +31,14 @@ pub fn rejected(table: &mut Table, kubectl: &Kubectl, admin: &Rest) -> Result<()
     let cases = [
         ("nested YAML", unprivileged, "POST", REVIEWS, YAML, deep.as_str(), too_deep()),
         ("nested YAML to apply", admin, "PATCH", &apply, "application/apply-patch+yaml", &deep, too_deep()),
-        ("nested YAML as delete options", admin, "DELETE", &there, YAML, &deep, too_deep()),
+        ("nested YAML as delete options", admin, "DELETE", &existing_path, YAML, &deep, too_deep()),
         ("YAML aliases", unprivileged, "POST", REVIEWS, YAML, &aliases, expected_error(400, "BadRequest", "excessive aliasing")),
-        ("JSON patch that nests", admin, "PATCH", &there, JSON_PATCH, &nesting, too_deep()),
+        ("JSON patch that nests", admin, "PATCH", &existing_path, JSON_PATCH, &nesting, too_deep()),
         ("long field selector", admin, "GET", &selector, JSON, "", expected_error(400, "BadRequest", "more than 16384")),
         ("forbidden create is not parsed", unprivileged, "POST", CONFIG_MAPS, YAML, &deep, forbidden()),
-        ("forbidden update is not parsed", unprivileged, "PUT", &there, JSON, "{", forbidden()),
-        ("forbidden patch is not parsed", unprivileged, "PATCH", &there, JSON_PATCH, "{", forbidden()),
-        ("forbidden delete is not parsed", unprivileged, "DELETE", &there, JSON, "{", forbidden()),
+        ("forbidden update is not parsed", unprivileged, "PUT", &existing_path, JSON, "{", forbidden()),
+        ("forbidden patch is not parsed", unprivileged, "PATCH", &existing_path, JSON_PATCH, "{", forbidden()),
+        ("forbidden delete is not parsed", unprivileged, "DELETE", &existing_path, JSON, "{", forbidden()),
         ("forbidden deletecollection is not parsed", unprivileged, "DELETE", CONFIG_MAPS, JSON, "{", forbidden()),
     ];
     for (name, rest, method, path, media_type, body, expected) in cases {
@@ -52,14 +52,14 @@ pub fn rejected(table: &mut Table, kubectl: &Kubectl, admin: &Rest) -> Result<()
     Ok(())
 }
 
-/// The most expensive requests within the limits do not hold up `/readyz`. The comparison is between the two, so that
-/// it does not depend on the machine's speed.
+/// Checks that the most expensive requests within the limits do not delay `/readyz`. The probe latency is compared with
+/// the duration of the expensive request, so that the result does not depend on the host's speed.
 pub fn readiness_during_expensive_requests(rest: &Rest) -> Result<()> {
     let containers = vec![json!({}); 99_000];
     let pod =
         json!({"metadata": {"name": "costly"}, "spec": {"containers": containers}}).to_string();
-    let mut seen = Vec::new();
-    // A loaded machine can delay a probe by itself; a blocked runtime does so every time.
+    let mut attempts = Vec::new();
+    // Try up to three times: host load can delay a probe occasionally, but a blocked runtime delays it every time.
     for _ in 0..3 {
         let (slowest_probe, request) =
             std::thread::scope(|scope| -> Result<(Duration, Duration)> {
@@ -86,10 +86,10 @@ pub fn readiness_during_expensive_requests(rest: &Rest) -> Result<()> {
         if slowest_probe < request / 4 {
             return Ok(());
         }
-        seen.push((slowest_probe, request));
+        attempts.push((slowest_probe, request));
     }
     Err(anyhow!(
-        "/readyz waited for the request; slowest probe and request: {seen:?}"
+        "the expensive request blocked /readyz; (slowest probe, request) durations: {attempts:?}"
     ))
 }
 

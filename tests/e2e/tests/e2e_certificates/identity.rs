@@ -31,7 +31,7 @@ fn openssl(directory: &Path, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>
         .stderr(Stdio::piped())
         .spawn()
         .context("failed to start openssl")?;
-    let mut stdin = child.stdin.take().context("piped")?;
+    let mut stdin = child.stdin.take().context("openssl has no stdin pipe")?;
     // Subcommands that read no input may have exited already.
     stdin.write_all(input).ok();
     drop(stdin);
@@ -45,11 +45,14 @@ fn openssl(directory: &Path, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>
 }
 
 /// Returns a kubectl that uses only the given credentials.
-fn kubectl_of(cluster: &Cluster, name: &str, credentials: Value) -> Result<Kubectl> {
+fn kubectl_with_credentials(cluster: &Cluster, name: &str, credentials: Value) -> Result<Kubectl> {
     let admin = cluster.kubectl(VERSION)?;
     let mut config = admin.json(&["config", "view", "--raw"])?;
     config["users"] = json!([{"name": name, "user": credentials}]);
-    for context in config["contexts"].as_array_mut().context("contexts")? {
+    for context in config["contexts"]
+        .as_array_mut()
+        .context("kubeconfig has no contexts")?
+    {
         context["context"]["user"] = name.into();
     }
     let path = cluster.scratch().join(format!("{name}.kubeconfig"));
@@ -62,7 +65,7 @@ fn whoami(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
     Ok(kubectl.json(&input)?["status"]["userInfo"].clone())
 }
 
-fn request(cluster: &Cluster, name: &str, subject: &str, usage: &str) -> Result<()> {
+fn create_csr(cluster: &Cluster, name: &str, subject: &str, usage: &str) -> Result<()> {
     let directory = cluster.scratch();
     let (key, file) = (format!("{name}.key"), format!("{name}.csr"));
     let args = ["req", "-new", "-newkey", "rsa:2048", "-nodes"];
@@ -85,7 +88,7 @@ spec:
 
 fn by_certificate(cluster: &Cluster) -> Result<()> {
     let admin = cluster.kubectl(VERSION)?;
-    request(cluster, "eve", "/O=red/O=blue/CN=eve", "client auth")?;
+    create_csr(cluster, "eve", "/O=red/O=blue/CN=eve", "client auth")?;
     let listed = admin.ok(&["get", "csr", "eve"])?;
     ensure!(listed.contains("Pending"), "{listed}");
     admin.ok(&["certificate", "approve", "eve"])?;
@@ -107,11 +110,11 @@ fn by_certificate(cluster: &Cluster) -> Result<()> {
         "{text}"
     );
     let files = json!({"client-certificate": "eve.pem", "client-key": "eve.key"});
-    let eve = kubectl_of(cluster, "eve", files)?;
-    let known = whoami(&eve, &[])?;
-    ensure!(known["username"] == "eve", "{known}");
+    let eve = kubectl_with_credentials(cluster, "eve", files)?;
+    let identity = whoami(&eve, &[])?;
+    ensure!(identity["username"] == "eve", "{identity}");
     let groups = json!(["red", "blue", "system:authenticated"]);
-    ensure!(known["groups"] == groups, "{known}");
+    ensure!(identity["groups"] == groups, "{identity}");
     let error = eve.fails(&["get", "pods"])?;
     ensure!(error.contains("Forbidden"), "{error}");
     let binding = ["create", "rolebinding", "red", "--clusterrole=view"];
@@ -120,7 +123,7 @@ fn by_certificate(cluster: &Cluster) -> Result<()> {
     let error = eve.fails(&["--as", "admin", "get", "pods"])?;
     ensure!(error.contains("cannot impersonate"), "{error}");
 
-    request(cluster, "server", "/CN=server", "server auth")?;
+    create_csr(cluster, "server", "/CN=server", "server auth")?;
     admin.ok(&["certificate", "approve", "server"])?;
     eventually(
         "the request for a server certificate fails",
@@ -131,7 +134,7 @@ fn by_certificate(cluster: &Cluster) -> Result<()> {
             Ok(())
         },
     )?;
-    request(cluster, "mallory", "/CN=mallory", "client auth")?;
+    create_csr(cluster, "mallory", "/CN=mallory", "client auth")?;
     admin.ok(&["certificate", "deny", "mallory"])?;
     let listed = admin.ok(&["get", "csr", "mallory"])?;
     ensure!(listed.contains("Denied"), "{listed}");
@@ -161,9 +164,12 @@ stringData:
 ",
     )?;
     let token = json!({"token": "abcdef.0123456789abcdef"});
-    let machine = kubectl_of(cluster, "machine", token)?;
-    let known = whoami(&machine, &[])?;
-    ensure!(known["username"] == "system:bootstrap:abcdef", "{known}");
+    let machine = kubectl_with_credentials(cluster, "machine", token)?;
+    let identity = whoami(&machine, &[])?;
+    ensure!(
+        identity["username"] == "system:bootstrap:abcdef",
+        "{identity}"
+    );
     Ok(())
 }
 
@@ -176,7 +182,7 @@ fn by_node_certificate(cluster: &Cluster) -> Result<()> {
     let tls = cluster.data().join("node-1/tls");
     let files =
         json!({"client-certificate": tls.join("node.pem"), "client-key": tls.join("node-key.pem")});
-    let node = kubectl_of(cluster, "node", files)?;
+    let node = kubectl_with_credentials(cluster, "node", files)?;
     let error = node.fails(&["get", "secret", "used"])?;
     ensure!(error.contains("Forbidden"), "{error}");
     admin.apply(
@@ -257,10 +263,13 @@ impl Issuer {
         // Pick a free port. Another process could take it before the server binds it.
         let address = TcpListener::bind(format!("{gateway}:0"))?.local_addr()?;
         let url = format!("https://{address}");
-        let about = json!({"issuer": url, "jwks_uri": format!("{url}/keys.json")});
-        let known = directory.join(".well-known");
-        std::fs::create_dir_all(&known)?;
-        std::fs::write(known.join("openid-configuration"), about.to_string())?;
+        let issuer_config = json!({"issuer": url, "jwks_uri": format!("{url}/keys.json")});
+        let identity = directory.join(".well-known");
+        std::fs::create_dir_all(&identity)?;
+        std::fs::write(
+            identity.join("openid-configuration"),
+            issuer_config.to_string(),
+        )?;
         std::fs::write(directory.join("keys.json"), keys.to_string())?;
         let server = Command::new("openssl")
             .args(["s_server", "-WWW", "-accept", &address.to_string()])
@@ -272,7 +281,7 @@ impl Issuer {
             .spawn()?;
         let issuer = Issuer { url, server };
         eventually("the issuer accepts connections", TIMEOUT, || {
-            listens(address)
+            check_listening(address)
         })?;
         Ok(issuer)
     }
@@ -301,7 +310,7 @@ impl Issuer {
     }
 }
 
-fn listens(address: SocketAddr) -> Result<()> {
+fn check_listening(address: SocketAddr) -> Result<()> {
     TcpStream::connect(address)?;
     Ok(())
 }
@@ -331,7 +340,7 @@ fn by_oidc(cluster: &Cluster, file: &Path) -> Result<()> {
         &directory,
         gateway.as_str().context("up.json has no gateway address")?,
     )?;
-    let about = json!({"url": issuer.url, "audiences": ["cluster"],
+    let issuer_config = json!({"url": issuer.url, "audiences": ["cluster"],
         "certificateAuthority": std::fs::read_to_string(directory.join("issuer.pem"))?});
     let mappings = json!({"username": {"expression": "'login:' + claims.name"},
         "groups": {"expression": "claims.teams.split(',')"}});
@@ -342,19 +351,22 @@ fn by_oidc(cluster: &Cluster, file: &Path) -> Result<()> {
         json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration",
             "jwt": [jwt]})
     };
-    std::fs::write(file, configuration(&about).to_string())?;
-    let holder = |algorithm: &str, user: &str| {
+    std::fs::write(file, configuration(&issuer_config).to_string())?;
+    let kubectl_for = |algorithm: &str, user: &str| {
         let token = issuer.token(&directory, algorithm, user)?;
-        kubectl_of(cluster, user, json!({"token": token}))
+        kubectl_with_credentials(cluster, user, json!({"token": token}))
     };
     for (algorithm, user) in [("RS256", "ann"), ("ES256", "bob")] {
-        let kubectl = holder(algorithm, user)?;
-        let (known, _) = eventually("the issuer is trusted", TIMEOUT, || whoami(&kubectl, &[]))?;
-        ensure!(known["username"] == format!("login:{user}"), "{known}");
+        let kubectl = kubectl_for(algorithm, user)?;
+        let (identity, _) = eventually("the issuer is trusted", TIMEOUT, || whoami(&kubectl, &[]))?;
+        ensure!(
+            identity["username"] == format!("login:{user}"),
+            "{identity}"
+        );
         let groups = json!(["a", "b", "system:authenticated"]);
-        ensure!(known["groups"] == groups, "{known}");
+        ensure!(identity["groups"] == groups, "{identity}");
     }
-    holder("RS256", "mallory")?.fails(&["auth", "whoami"])?;
+    kubectl_for("RS256", "mallory")?.fails(&["auth", "whoami"])?;
 
     // An invalid file is reported with the field path, and the previous configuration stays in effect.
     std::fs::write(file, configuration(&json!({"url": issuer.url})).to_string())?;
@@ -372,7 +384,7 @@ fn by_oidc(cluster: &Cluster, file: &Path) -> Result<()> {
     Ok(())
 }
 
-fn all(cluster: &Cluster, file: &Path) -> Result<()> {
+fn check_all(cluster: &Cluster, file: &Path) -> Result<()> {
     by_certificate(cluster)?;
     by_impersonation(cluster)?;
     by_bootstrap_token(cluster)?;
@@ -391,7 +403,7 @@ fn users_and_clients_authenticate() -> Result<()> {
     let machines = ["--servers", "1", "--nodes", "1", "--no-sample"];
     let arguments = [&machines[..], &[option.as_str()]].concat();
     let cluster = Cluster::up_in(scratch, &arguments)?;
-    let result = all(&cluster, &file);
+    let result = check_all(&cluster, &file);
     result.with_context(|| cluster.logs())?;
     cluster.down()
 }

@@ -26,9 +26,9 @@ fn read_validity(certificate: &Path) -> Result<Validity> {
 }
 
 /// Waits until a certificate has expired.
-fn wait_for_expiry(what: &str, span: Validity) -> Result<()> {
-    eventually(what, TIMEOUT, || {
-        ensure!(span.is_expired(SystemTime::now()), "{span:?}");
+fn wait_for_expiry(description: &str, validity: Validity) -> Result<()> {
+    eventually(description, TIMEOUT, || {
+        ensure!(validity.is_expired(SystemTime::now()), "{validity:?}");
         Ok(())
     })?;
     Ok(())
@@ -36,11 +36,11 @@ fn wait_for_expiry(what: &str, span: Validity) -> Result<()> {
 
 fn run(arguments: &[&str]) -> Result<(bool, String)> {
     let output = Command::new(trireme()?).args(arguments).output()?;
-    let printed = [output.stdout, output.stderr].concat();
-    Ok((output.status.success(), String::from_utf8(printed)?))
+    let output_text = [output.stdout, output.stderr].concat();
+    Ok((output.status.success(), String::from_utf8(output_text)?))
 }
 
-/// A node token never grants the server keys, and a revoked token grants nothing.
+/// A node join token cannot be used to join a server and obtain the server keys, and a revoked token is rejected.
 #[test]
 fn join_tokens_are_scoped_and_revocable() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "0"])?;
@@ -67,20 +67,23 @@ fn join_tokens_are_scoped_and_revocable() -> Result<()> {
         let args = ["server", "--join", &join, "--token", token.trim()];
         run(&[&args[..], &identity].concat())
     };
-    let (joined, printed) = server()?;
-    ensure!(!joined && printed.contains("is for nodes"), "{printed}");
+    let (joined, output_text) = server()?;
+    ensure!(
+        !joined && output_text.contains("is for nodes"),
+        "{output_text}"
+    );
     let (_, listed) = run(&["token", "list", "--data", data])?;
     let name = listed
         .lines()
         .find(|line| line.contains(" nodes ") && !line.contains("servers"));
     let name = name.and_then(|line| line.split_whitespace().next());
     let name = name.with_context(|| listed.clone())?;
-    let (revoked, printed) = run(&["token", "revoke", name, "--data", data])?;
-    ensure!(revoked, "{printed}");
-    let (joined, printed) = server()?;
+    let (revoked, output_text) = run(&["token", "revoke", name, "--data", data])?;
+    ensure!(revoked, "{output_text}");
+    let (joined, output_text) = server()?;
     ensure!(
-        !joined && printed.contains("does not know the token"),
-        "{printed}"
+        !joined && output_text.contains("does not know the token"),
+        "{output_text}"
     );
     cluster.down()
 }
@@ -97,8 +100,8 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
         "server-2/tls/peer.pem",
         "node-1/tls/node.pem",
     ];
-    let firsts = files.map(|file| data.join(file));
-    let firsts = firsts
+    let initial_validities = files.map(|file| data.join(file));
+    let initial_validities = initial_validities
         .iter()
         .map(|file| read_validity(file))
         .collect::<Result<Vec<_>>>()?;
@@ -112,7 +115,7 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
             .map(str::to_owned)
             .context("path is not valid UTF-8")
     };
-    let (joined, printed) = run(&[
+    let (joined, output_text) = run(&[
         "node",
         "--name",
         "node-1",
@@ -129,18 +132,18 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
         &text(&token)?,
     ])?;
     ensure!(
-        !joined && printed.contains("a node named node-1 is running at"),
-        "{printed}"
+        !joined && output_text.contains("a node named node-1 is running at"),
+        "{output_text}"
     );
     let admin = read_validity(&data.join("server-1/tls/admin.pem"))?;
-    for first in firsts {
+    for first in initial_validities {
         wait_for_expiry("the initial certificates expire", first)?;
     }
     wait_for_expiry("the initial administrator certificate expires", admin)?;
 
     // A client with an expired certificate is rejected, while all other clients keep working.
-    let late = Kubectl::new("1.37", &old, cluster.scratch())?;
-    let error = late.fails(&["get", "pods"])?;
+    let expired_client = Kubectl::new("1.37", &old, cluster.scratch())?;
+    let error = expired_client.fails(&["get", "pods"])?;
     ensure!(
         error.contains("Unauthorized") || error.contains("logged in"),
         "{error}"

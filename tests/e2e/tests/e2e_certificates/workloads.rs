@@ -51,8 +51,8 @@ fn xds_stream_renews_certificates_while_token_is_valid() -> Result<()> {
             .as_array()
             .context("status has no workloads")?
             .iter();
-        let own = all.find(|it| it.to_string().contains("web.shop"));
-        Ok(own.and_then(|it| it["connected_at"].as_u64()))
+        let workload = all.find(|it| it.to_string().contains("web.shop"));
+        Ok(workload.and_then(|it| it["connected_at"].as_u64()))
     };
     let renewed = || {
         let before = serial()?;

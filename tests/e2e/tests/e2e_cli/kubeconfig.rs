@@ -16,7 +16,11 @@ use crate::{KUBECTL, admin_kubeconfig, command, fails, succeeds, write_kubeconfi
 const EXEC_VERSION: &str = "client.authentication.k8s.io/v1";
 
 fn decode(field: &Value) -> Result<String> {
-    let bytes = STANDARD.decode(field.as_str().context("base64")?)?;
+    let bytes = STANDARD.decode(
+        field
+            .as_str()
+            .context("kubeconfig field is not a base64 string")?,
+    )?;
     Ok(String::from_utf8(bytes)?)
 }
 
@@ -83,7 +87,8 @@ pub fn check_credential_formats(cluster: &Cluster) -> Result<()> {
             with(&bare, "insecure-skip-tls-verify", true.into()),
             user.clone(),
         ),
-        // The system's trust roots, which SSL_CERT_FILE replaces.
+        // Without a CA in the kubeconfig, the system's trust roots are used. The test overrides them with
+        // `SSL_CERT_FILE`.
         (bare.clone(), by_token.clone()),
     ];
     for (server, user) in &variants {
@@ -118,7 +123,13 @@ fn check_dashboard_sends_token(kubeconfig: &Path) -> Result<()> {
         .spawn()?;
     let mut request = || {
         let mut link = String::new();
-        BufReader::new(relay.stdout.take().context("piped")?).read_line(&mut link)?;
+        BufReader::new(
+            relay
+                .stdout
+                .take()
+                .context("the dashboard has no stdout pipe")?,
+        )
+        .read_line(&mut link)?;
         let (address, _) = link
             .split_once("/dashboard")
             .context("the dashboard printed no link")?;
@@ -187,7 +198,7 @@ pub fn check_context_selection(first: &Cluster, other: &Cluster) -> Result<()> {
     };
     ensure!(tokens(other)?.contains("join-token-") && !tokens(first)?.contains("UTC"));
 
-    // The first file of a list selects the context.
+    // When `KUBECONFIG` lists several files, the first one that sets `current-context` selects the context.
     let selection = first.scratch().join("selection");
     std::fs::write(&selection, "current-context: trireme\n")?;
     let missing = first.scratch().join("missing");

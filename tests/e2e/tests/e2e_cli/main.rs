@@ -64,17 +64,17 @@ fn write_kubeconfig(cluster: &Cluster, server: &Value, user: &Value) -> Result<P
 
 fn check_version_reporting(cluster: &Cluster) -> Result<()> {
     let release = env!("CARGO_PKG_VERSION");
-    let printed = succeeds(&mut command("", "--version")?)?;
-    let suffix = printed.trim().strip_prefix(&format!("trireme {release}"));
+    let stdout = succeeds(&mut command("", "--version")?)?;
+    let suffix = stdout.trim().strip_prefix(&format!("trireme {release}"));
     let commit = suffix
         .context("unexpected --version output")?
         .trim_matches([' ', '(', ')']);
-    // Not compared with HEAD, which may have moved since the build.
+    // The reported commit only has to exist. It is not compared with HEAD, which may have moved since the build.
     let is_known = |name: &str| {
         let mut git = Command::new("git");
         succeeds(git.args(["--git-dir=../../.git", "cat-file", "-e", name])).is_ok()
     };
-    ensure!(is_known(commit) == is_known("HEAD"), "{printed}");
+    ensure!(is_known(commit) == is_known("HEAD"), "{stdout}");
     let semver = match commit {
         "" => release.to_owned(),
         commit => format!("{release}+{commit}"),
@@ -112,7 +112,7 @@ fn commands_follow_the_kubeconfig_and_rbac() -> Result<()> {
 #[test]
 fn a_backup_url_is_rejected_before_anything_is_created() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    // Each line has a second error, so that a build without the check starts nothing either.
+    // Each command line also has an unrelated error, so that it starts nothing even if the URL check is missing.
     for line in ["server --bootstrap", "up --registries missing"] {
         let mut command = command("", &format!("{line} --data data"))?;
         command.current_dir(directory.path());

@@ -3,14 +3,14 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{Objects, condition, expect_fields, name, until, with};
-use crate::wire::{PROTOBUF, Wire, escaped};
+use crate::objects::{Objects, expect_condition, expect_fields, name, wait_until, with};
+use crate::wire::{ApiConnection, PROTOBUF, escaped};
 
 /// A container command that idles and exits on SIGTERM.
 pub const IDLE: &str = "trap exit TERM; sleep 100000 & wait";
 
 pub struct CaseContext<'a> {
-    pub wire: Wire,
+    pub wire: ApiConnection,
     pub cluster: &'a e2e::Cluster,
     /// The case's namespace. Also used as the name of its cluster-scoped objects and as a label key on the namespace.
     pub namespace: String,
@@ -24,16 +24,16 @@ impl CaseContext<'_> {
     /// Creates the namespace and waits for its default ServiceAccount and root CA ConfigMap.
     pub fn open(&self) -> Result<()> {
         let metadata = json!({"name": self.namespace, "labels": {&self.namespace: "true"}});
-        self.global("v1", "Namespace")
+        self.cluster_scoped("v1", "Namespace")
             .create(json!({"metadata": metadata}))?;
         let (accounts, maps) = (self.core("ServiceAccount"), self.core("ConfigMap"));
-        until("the namespace's default objects exist", &|| {
+        wait_until("the namespace's default objects exist", &|| {
             accounts.get("default")?;
             maps.get("kube-root-ca.crt").map(drop)
         })
     }
 
-    pub fn global<'a>(&'a self, api_version: &str, kind: &'a str) -> Objects<'a> {
+    pub fn cluster_scoped<'a>(&'a self, api_version: &str, kind: &'a str) -> Objects<'a> {
         Objects {
             wire: &self.wire,
             api_version: api_version.to_owned(),
@@ -43,15 +43,15 @@ impl CaseContext<'_> {
         }
     }
 
-    pub fn local<'a>(&'a self, api_version: &str, kind: &'a str) -> Objects<'a> {
+    pub fn namespaced<'a>(&'a self, api_version: &str, kind: &'a str) -> Objects<'a> {
         Objects {
             namespace: Some(&self.namespace),
-            ..self.global(api_version, kind)
+            ..self.cluster_scoped(api_version, kind)
         }
     }
 
     pub fn core<'a>(&'a self, kind: &'a str) -> Objects<'a> {
-        self.local("v1", kind)
+        self.namespaced("v1", kind)
     }
 
     /// Returns a label selector for the case's namespace.
@@ -78,7 +78,7 @@ impl CaseContext<'_> {
     pub fn ready(&self, pod: &str) -> Result<Value> {
         let ready = json!({"type": "Ready", "status": "True"});
         self.core("Pod")
-            .wait_for(pod, &|pod| condition(pod, &ready))
+            .wait_for(pod, &|pod| expect_condition(pod, &ready))
     }
 
     pub fn exec(&self, pod: &str, container: &str, script: &str) -> Result<String> {
@@ -88,8 +88,9 @@ impl CaseContext<'_> {
         )))
     }
 
-    /// Runs a container with these fields, and checks that its environment contains the lines derived from its pod.
-    pub fn environment(
+    /// Runs `env` in a container with the given fields, and checks that the output contains every line that `lines`
+    /// returns for the pod.
+    pub fn expect_environment(
         &self,
         container: Value,
         lines: &dyn Fn(&Value) -> Vec<String>,

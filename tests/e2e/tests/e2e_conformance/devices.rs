@@ -4,8 +4,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::objects::{
-    APPLY, JSON_PATCH, MERGE, Objects, STRATEGIC, expect_fields, labelled, name, next, revision,
-    with,
+    APPLY, JSON_PATCH, MERGE, Objects, STRATEGIC, expect_fields, label_query, name, next_event,
+    revision, with,
 };
 use crate::wire::StreamingResponse;
 use crate::{Case, CaseContext};
@@ -26,7 +26,7 @@ const LABEL: &str = "note.example.com";
 /// CRUD test of one object, which is recreated for each patch type.
 struct CrudTest<'a> {
     objects: Objects<'a>,
-    first: Value,
+    initial: Value,
     selector: &'a str,
     /// Watches on all namespaces and on the object's namespace, each with the latest revision that it received.
     informers: Vec<(StreamingResponse, u128)>,
@@ -34,23 +34,23 @@ struct CrudTest<'a> {
 }
 
 impl<'a> CrudTest<'a> {
-    fn begin(scene: &'a CaseContext, objects: &Objects<'a>, spec: Value) -> Result<CrudTest<'a>> {
-        let (objects, selector) = (objects.dynamic(), &scene.namespace);
+    fn begin(context: &'a CaseContext, objects: &Objects<'a>, spec: Value) -> Result<CrudTest<'a>> {
+        let (objects, selector) = (objects.dynamic(), &context.namespace);
         crate::discovery::expect_in_discovery(&objects, &[""])?;
         let mut informers = vec![(
             objects
                 .all_namespaces()
-                .streaming_list(&labelled(selector))?,
+                .streaming_list(&label_query(selector))?,
             0,
         )];
         if objects.namespace.is_some() {
-            informers.push((objects.streaming_list(&labelled(selector))?, 0));
+            informers.push((objects.streaming_list(&label_query(selector))?, 0));
         }
         let first =
             json!({"metadata": {"name": selector, "labels": {selector: "its"}}, "spec": spec});
         let mut test = CrudTest {
             objects,
-            first,
+            initial: first,
             selector,
             informers,
             current: Value::Null,
@@ -65,11 +65,11 @@ impl<'a> CrudTest<'a> {
         let (uid, written) = (&self.current["metadata"]["uid"], revision(&self.current)?);
         for (informer, latest) in &mut self.informers {
             loop {
-                let (type_, object) = next(informer)?;
+                let (type_, object) = next_event(informer)?;
                 let received = revision(&object)?;
-                let fits = object["metadata"]["uid"] == *uid && received > *latest;
+                let is_newer = object["metadata"]["uid"] == *uid && received > *latest;
                 ensure!(
-                    fits && (type_ == expected || type_ == "MODIFIED"),
+                    is_newer && (type_ == expected || type_ == "MODIFIED"),
                     "expected {expected} after revision {latest}, got {type_} {object}"
                 );
                 *latest = received;
@@ -82,10 +82,10 @@ impl<'a> CrudTest<'a> {
     }
 
     fn create(&mut self) -> Result<()> {
-        self.current = self
-            .objects
-            .send("POST", "?fieldValidation=Strict", self.first.clone())?;
-        expect_fields(&self.current, &self.first)?;
+        self.current =
+            self.objects
+                .send("POST", "?fieldValidation=Strict", self.initial.clone())?;
+        expect_fields(&self.current, &self.initial)?;
         self.expect_event("ADDED")
     }
 
@@ -123,14 +123,14 @@ impl<'a> CrudTest<'a> {
         self.delete(self.selector)?;
         self.create()?;
         let metadata = &self.current["metadata"];
-        let mut whose = json!({"apiVersion": RESOURCE, "kind": self.objects.kind, "metadata": {"name": name(&self.current), "uid": metadata["uid"]}});
+        let mut identity = json!({"apiVersion": RESOURCE, "kind": self.objects.kind, "metadata": {"name": name(&self.current), "uid": metadata["uid"]}});
         if let Some(namespace) = self.objects.namespace {
-            whose["metadata"]["namespace"] = namespace.into();
+            identity["metadata"]["namespace"] = namespace.into();
         }
         let patch = if media_type == JSON_PATCH {
             steps.clone()
         } else {
-            with(whose, change.clone())
+            with(identity, change.clone())
         };
         let manager = if media_type == APPLY {
             "&fieldManager=trial&force=true"
@@ -147,8 +147,8 @@ impl<'a> CrudTest<'a> {
             .context(media_type.to_owned())
     }
 
-    fn delete(&mut self, what: &str) -> Result<()> {
-        self.objects.delete(what)?;
+    fn delete(&mut self, name_or_query: &str) -> Result<()> {
+        self.objects.delete(name_or_query)?;
         self.objects.wait_for_deletion(self.selector)?;
         self.expect_event("DELETED")
     }
@@ -158,33 +158,33 @@ impl<'a> CrudTest<'a> {
         self.objects
             .all_namespaces()
             .expect_count(self.selector, 1)?;
-        self.delete(&labelled(self.selector))
+        self.delete(&label_query(self.selector))
     }
 }
 
-fn run_crud(scene: &CaseContext, objects: &Objects, spec: Value, change: &Value) -> Result<()> {
-    let mut test = CrudTest::begin(scene, objects, spec)?;
+fn run_crud(context: &CaseContext, objects: &Objects, spec: Value, change: &Value) -> Result<()> {
+    let mut test = CrudTest::begin(context, objects, spec)?;
     test.update("", change)?;
     test.patch("", STRATEGIC, change, &Value::Null)?;
     test.end()
 }
 
-fn classes(scene: &CaseContext) -> Result<()> {
+fn classes(context: &CaseContext) -> Result<()> {
     let spec = |expression: &str| json!({"selectors": [{"cel": {"expression": expression}}]});
     run_crud(
-        scene,
-        &scene.global(RESOURCE, "DeviceClass"),
+        context,
+        &context.cluster_scoped(RESOURCE, "DeviceClass"),
         spec("false"),
         &json!({"spec": spec("1 == 0")}),
     )
 }
 
 /// Tests a ResourceSlice for a nonexistent node, initially without devices.
-fn slices(scene: &CaseContext) -> Result<()> {
+fn slices(context: &CaseContext) -> Result<()> {
     let spec = json!({"driver": "absent.example.com", "nodeName": "absent", "pool": {"name": "all", "generation": 1, "resourceSliceCount": 1}});
     run_crud(
-        scene,
-        &scene.global(RESOURCE, "ResourceSlice"),
+        context,
+        &context.cluster_scoped(RESOURCE, "ResourceSlice"),
         spec,
         &json!({"spec": {"devices": [{"name": "first"}]}}),
     )
@@ -199,18 +199,22 @@ fn label() -> Value {
     json!({"metadata": {"labels": {LABEL: "changed"}}})
 }
 
-fn templates(scene: &CaseContext) -> Result<()> {
+fn templates(context: &CaseContext) -> Result<()> {
     let spec = json!({"metadata": {}, "spec": claim_spec()});
     run_crud(
-        scene,
-        &scene.local(RESOURCE, "ResourceClaimTemplate"),
+        context,
+        &context.namespaced(RESOURCE, "ResourceClaimTemplate"),
         spec,
         &label(),
     )
 }
 
-fn claims(scene: &CaseContext) -> Result<()> {
-    let mut test = CrudTest::begin(scene, &scene.local(RESOURCE, "ResourceClaim"), claim_spec())?;
+fn claims(context: &CaseContext) -> Result<()> {
+    let mut test = CrudTest::begin(
+        context,
+        &context.namespaced(RESOURCE, "ResourceClaim"),
+        claim_spec(),
+    )?;
     // An empty allocation is valid.
     let allocated = json!({"status": {"allocation": {}}});
     test.update("", &label())?;

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{Objects, expect_fields, find_item, items, text, until, with};
+use crate::objects::{Objects, expect_fields, find_item, items, text, wait_until, with};
 use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
@@ -52,11 +52,11 @@ storage.k8s.io/v1/csinodes";
 
 /// Returns `group/version/resource` for every usable resource. Like client-go, it skips stale versions and resources
 /// without a kind.
-fn all(scene: &CaseContext, accept: &str) -> Result<Vec<String>> {
+fn discovered_resources(context: &CaseContext, accept: &str) -> Result<Vec<String>> {
     let mut all = Vec::new();
     for root in ["/api", "/apis"] {
         let (media_type, bytes) =
-            scene
+            context
                 .wire
                 .bytes(&format!("GET {root}?timeout=32s"), accept, None)?;
         let has_parameter = |part: &str| media_type.split(';').any(|it| it.trim() == part);
@@ -80,8 +80,8 @@ fn all(scene: &CaseContext, accept: &str) -> Result<Vec<String>> {
     Ok(all)
 }
 
-fn built_in(scene: &CaseContext, accept: &str) -> Result<()> {
-    let all = all(scene, accept)?;
+fn built_in(context: &CaseContext, accept: &str) -> Result<()> {
+    let all = discovered_resources(context, accept)?;
     let missing: Vec<&str> = RESOURCES
         .lines()
         .filter(|it| !all.iter().any(|found| found == it))
@@ -91,9 +91,9 @@ fn built_in(scene: &CaseContext, accept: &str) -> Result<()> {
 }
 
 /// Creates a CRD in a group unique to the case, and returns the group.
-pub fn create_crd(scene: &CaseContext, kind: &str, spec: Value) -> Result<String> {
+pub fn create_crd(context: &CaseContext, kind: &str, spec: Value) -> Result<String> {
     let (group, singular) = (
-        format!("{}.example.com", scene.namespace),
+        format!("{}.example.com", context.namespace),
         kind.to_lowercase(),
     );
     let names = json!({"plural": format!("{singular}s"), "singular": singular, "kind": kind, "listKind": format!("{kind}List")});
@@ -101,41 +101,43 @@ pub fn create_crd(scene: &CaseContext, kind: &str, spec: Value) -> Result<String
         spec,
         json!({"group": group, "scope": "Namespaced", "names": names}),
     );
-    let crds = scene.global("apiextensions.k8s.io/v1", "CustomResourceDefinition");
+    let crds = context.cluster_scoped("apiextensions.k8s.io/v1", "CustomResourceDefinition");
     crds.create(json!({"metadata": {"name": format!("{singular}s.{group}")}, "spec": spec}))?;
     Ok(group)
 }
 
 /// Tests discovery of a CRD. Its kind is lowercase, which is allowed.
-fn custom_resource(scene: &CaseContext, accept: &str) -> Result<()> {
+fn custom_resource(context: &CaseContext, accept: &str) -> Result<()> {
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let group = create_crd(
-        scene,
+        context,
         "thing",
         json!({"versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}),
     )?;
-    let wanted = format!("{group}/v1/things");
-    let is_announced = |is: bool| {
-        until(
-            &format!("presence of {wanted} in discovery is {is}"),
+    let resource_path = format!("{group}/v1/things");
+    let wait_for_discovery = |expected: bool| {
+        wait_until(
+            &format!("presence of {resource_path} in discovery is {expected}"),
             &|| {
                 ensure!(
-                    all(scene, accept)?.contains(&wanted) == is,
+                    discovered_resources(context, accept)?.contains(&resource_path) == expected,
                     "discovery has not been updated"
                 );
                 Ok(())
             },
         )
     };
-    is_announced(true)?;
-    let things = scene.local(&format!("{group}/v1"), "thing").dynamic();
+    wait_for_discovery(true)?;
+    let things = context
+        .namespaced(&format!("{group}/v1"), "thing")
+        .dynamic();
     let mut watch = things.watch_from_list("")?;
     things.create(json!({"metadata": {"name": "first"}, "anything": "goes"}))?;
     crate::objects::expect_event(&mut watch, "ADDED", &json!({"anything": "goes"}))?;
-    scene
-        .global("apiextensions.k8s.io/v1", "CustomResourceDefinition")
+    context
+        .cluster_scoped("apiextensions.k8s.io/v1", "CustomResourceDefinition")
         .delete(&format!("things.{group}"))?;
-    is_announced(false)
+    wait_for_discovery(false)
 }
 
 /// Checks that the three legacy discovery documents list a resource. Each of `parts` is a subresource, or empty for the

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
 use crate::context::IDLE;
-use crate::objects::{MERGE, Objects, condition, expect_fields, items, name, with};
+use crate::objects::{MERGE, Objects, expect_condition, expect_fields, items, name, with};
 use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
@@ -30,11 +30,11 @@ pub const CASES: &[Case] = &[
     ),
     (
         "Job with successPolicy succeededCount rule should succeeded even when some indexes remain pending",
-        enough_succeed,
+        succeeded_count_rule,
     ),
     (
         "Job with successPolicy succeededIndexes rule should succeeded even when some indexes remain pending",
-        named_succeed,
+        succeeded_indexes_rule,
     ),
     ("Job should apply changes to a job status", status),
     (
@@ -45,20 +45,20 @@ pub const CASES: &[Case] = &[
 
 const ODD_FAIL: &str = "exit $((JOB_COMPLETION_INDEX % 2))";
 
-fn jobs<'a>(scene: &'a CaseContext) -> Objects<'a> {
-    scene.local("batch/v1", "Job")
+fn jobs<'a>(context: &'a CaseContext) -> Objects<'a> {
+    context.namespaced("batch/v1", "Job")
 }
 
 /// Returns an indexed Job with parallelism 2, overridden by `spec`.
-fn job(scene: &CaseContext, script: &str, spec: Value) -> Value {
-    let pod = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "containers": [scene.container("main", script)]});
-    let usual = json!({"parallelism": 2, "completionMode": "Indexed", "manualSelector": false, "template": {"spec": pod}});
-    json!({"metadata": {"name": "work"}, "spec": with(usual, spec)})
+fn job(context: &CaseContext, script: &str, spec: Value) -> Value {
+    let pod = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "containers": [context.container("main", script)]});
+    let defaults = json!({"parallelism": 2, "completionMode": "Indexed", "manualSelector": false, "template": {"spec": pod}});
+    json!({"metadata": {"name": "work"}, "spec": with(defaults, spec)})
 }
 
 /// Pins a Job's pods to one node and mounts a host directory at `/notes` that outlives them.
-fn with_shared_directory(scene: &CaseContext, mut job: Value) -> Value {
-    let folder = scene.cluster.scratch().join(&scene.namespace);
+fn with_shared_directory(context: &CaseContext, mut job: Value) -> Value {
+    let folder = context.cluster.scratch().join(&context.namespace);
     let pod = &mut job["spec"]["template"]["spec"];
     pod["nodeSelector"] = json!({"kubernetes.io/hostname": "node-1"});
     pod["volumes"] =
@@ -68,17 +68,17 @@ fn with_shared_directory(scene: &CaseContext, mut job: Value) -> Value {
 }
 
 /// Waits for the Job to finish with the given condition and reason, and returns its status.
-fn wait_for_finish(scene: &CaseContext, how: &str, reason: &str) -> Result<Value> {
-    let interim = if how == "Failed" {
+fn wait_for_finish(context: &CaseContext, condition_type: &str, reason: &str) -> Result<Value> {
+    let interim = if condition_type == "Failed" {
         "FailureTarget"
     } else {
         "SuccessCriteriaMet"
     };
-    let mut job = jobs(scene).wait_for("work", &|job| {
-        condition(job, &json!({"type": how, "status": "True"}))
+    let mut job = jobs(context).wait_for("work", &|job| {
+        expect_condition(job, &json!({"type": condition_type, "status": "True"}))
     })?;
-    for type_ in [interim, how] {
-        condition(
+    for type_ in [interim, condition_type] {
+        expect_condition(
             &job,
             &json!({"type": type_, "status": "True", "reason": reason}),
         )?;
@@ -94,114 +94,118 @@ fn on_exit_code_1(action: &str) -> Value {
     json!({"rules": [{"action": action, "onExitCodes": {"operator": "In", "values": [1]}}]})
 }
 
-fn exit_code(scene: &CaseContext) -> Result<()> {
+fn exit_code(context: &CaseContext) -> Result<()> {
     let script = "[ -e /notes/tried ] && exit 0; : > /notes/tried; exit 1";
     let spec = json!({"completionMode": "NonIndexed", "completions": 4, "backoffLimit": 6, "podFailurePolicy": on_exit_code_1("FailJob")});
-    jobs(scene).create(with_shared_directory(scene, job(scene, script, spec)))?;
-    wait_for_finish(scene, "Failed", "PodFailurePolicy").map(drop)
+    jobs(context).create(with_shared_directory(context, job(context, script, spec)))?;
+    wait_for_finish(context, "Failed", "PodFailurePolicy").map(drop)
 }
 
 /// Evicts three pods of a Job whose backoff limit is two.
-fn disruptions(scene: &CaseContext) -> Result<()> {
-    let note = "/notes/$JOB_COMPLETION_INDEX";
-    let script = format!("[ -e {note} ] && exit 0; : > {note}; sleep 100000");
+fn disruptions(context: &CaseContext) -> Result<()> {
+    let marker = "/notes/$JOB_COMPLETION_INDEX";
+    let script = format!("[ -e {marker} ] && exit 0; : > {marker}; sleep 100000");
     let rule = json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]});
     let spec = json!({"parallelism": 3, "completions": 3, "backoffLimit": 2, "podFailurePolicy": {"rules": [rule]}});
-    let mut job = with_shared_directory(scene, job(scene, &script, spec));
-    job["spec"]["template"]["spec"]["containers"][0]["readinessProbe"] =
-        json!({"periodSeconds": 1, "exec": {"command": ["/bin/sh", "-c", format!("cat {note}")]}});
-    jobs(scene).create(job)?;
-    jobs(scene).wait_for("work", &|job| {
+    let mut job = with_shared_directory(context, job(context, &script, spec));
+    job["spec"]["template"]["spec"]["containers"][0]["readinessProbe"] = json!({"periodSeconds": 1, "exec": {"command": ["/bin/sh", "-c", format!("cat {marker}")]}});
+    jobs(context).create(job)?;
+    jobs(context).wait_for("work", &|job| {
         expect_fields(&job["status"], &json!({"ready": 3}))
     })?;
-    let pods = scene.core("Pod");
+    let pods = context.core("Pod");
     let running = pods.get("?fieldSelector=status.phase%3DRunning")?;
     expect_fields(&running, &json!({"items": [{}, {}, {}]}))?;
     let running = items(&running["items"]);
     for pod in running.iter().map(name) {
-        let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod, "namespace": scene.namespace}});
+        let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod, "namespace": context.namespace}});
         pods.send("POST", &format!("{pod}/eviction"), eviction)?;
     }
     running
         .iter()
         .try_for_each(|pod| pods.wait_for_deletion(name(pod)))?;
     expect_fields(
-        &wait_for_finish(scene, "Complete", "CompletionsReached")?,
+        &wait_for_finish(context, "Complete", "CompletionsReached")?,
         &json!({"succeeded": 3, "failed": null}),
     )
 }
 
-fn every_index(scene: &CaseContext) -> Result<()> {
-    jobs(scene).create(job(
-        scene,
+fn every_index(context: &CaseContext) -> Result<()> {
+    jobs(context).create(job(
+        context,
         ODD_FAIL,
         json!({"completions": 4, "backoffLimitPerIndex": 1}),
     ))?;
     let expected =
         json!({"failedIndexes": "1,3", "completedIndexes": "0,2", "failed": 4, "succeeded": 2});
     expect_fields(
-        &wait_for_finish(scene, "Failed", "FailedIndexes")?,
+        &wait_for_finish(context, "Failed", "FailedIndexes")?,
         &expected,
     )
 }
 
-fn fail_index(scene: &CaseContext) -> Result<()> {
+fn fail_index(context: &CaseContext) -> Result<()> {
     let spec = json!({"completions": 2, "backoffLimitPerIndex": 1, "podFailurePolicy": on_exit_code_1("FailIndex")});
-    jobs(scene).create(job(scene, ODD_FAIL, spec))?;
+    jobs(context).create(job(context, ODD_FAIL, spec))?;
     let expected =
         json!({"failedIndexes": "1", "completedIndexes": "0", "failed": 1, "succeeded": 1});
     expect_fields(
-        &wait_for_finish(scene, "Failed", "FailedIndexes")?,
+        &wait_for_finish(context, "Failed", "FailedIndexes")?,
         &expected,
     )
 }
 
-fn too_many_failed(scene: &CaseContext) -> Result<()> {
+fn too_many_failed(context: &CaseContext) -> Result<()> {
     let spec = json!({"parallelism": 1, "completions": 4, "backoffLimitPerIndex": 0, "maxFailedIndexes": 0});
-    jobs(scene).create(job(scene, "exit 1", spec))?;
+    jobs(context).create(job(context, "exit 1", spec))?;
     expect_fields(
-        &wait_for_finish(scene, "Failed", "MaxFailedIndexesExceeded")?,
+        &wait_for_finish(context, "Failed", "MaxFailedIndexesExceeded")?,
         &json!({"failedIndexes": "0", "failed": 1}),
     )
 }
 
-fn all_succeed(scene: &CaseContext) -> Result<()> {
+fn all_succeed(context: &CaseContext) -> Result<()> {
     let spec = json!({"completions": 2, "backoffLimit": 6, "successPolicy": {"rules": [{"succeededCount": 2}]}});
-    jobs(scene).create(job(scene, "exit 0", spec))?;
+    jobs(context).create(job(context, "exit 0", spec))?;
     expect_fields(
-        &wait_for_finish(scene, "Complete", "SuccessPolicy")?,
+        &wait_for_finish(context, "Complete", "SuccessPolicy")?,
         &json!({"succeeded": 2, "failed": null}),
     )
 }
 
-fn enough_succeed(scene: &CaseContext) -> Result<()> {
-    first_suffices(scene, json!({"succeededCount": 1}), i32::MAX)
+fn succeeded_count_rule(context: &CaseContext) -> Result<()> {
+    check_succeeds_with_first_index(context, json!({"succeededCount": 1}), i32::MAX)
 }
 
-fn named_succeed(scene: &CaseContext) -> Result<()> {
-    first_suffices(scene, json!({"succeededIndexes": "0"}), 6)
+fn succeeded_indexes_rule(context: &CaseContext) -> Result<()> {
+    check_succeeds_with_first_index(context, json!({"succeededIndexes": "0"}), 6)
 }
 
-/// Index 1 keeps failing and occupies its slot, so no later index starts before index 0 has succeeded.
-fn first_suffices(scene: &CaseContext, rule: Value, backoff_limit: i32) -> Result<()> {
+/// Checks that the Job succeeds by `rule` once index 0 has succeeded. Index 1 keeps failing and occupies its slot, so
+/// no later index starts before then.
+fn check_succeeds_with_first_index(
+    context: &CaseContext,
+    rule: Value,
+    backoff_limit: i32,
+) -> Result<()> {
     let spec = json!({"completions": 5, "backoffLimit": backoff_limit, "successPolicy": {"rules": [rule]}});
-    jobs(scene).create(job(scene, ODD_FAIL, spec))?;
+    jobs(context).create(job(context, ODD_FAIL, spec))?;
     expect_fields(
-        &wait_for_finish(scene, "Complete", "SuccessPolicy")?,
+        &wait_for_finish(context, "Complete", "SuccessPolicy")?,
         &json!({"succeeded": 1, "completedIndexes": "0"}),
     )
 }
 
 /// Checks that a condition added by a client survives the controller's status updates.
-fn status(scene: &CaseContext) -> Result<()> {
-    let jobs = jobs(scene);
+fn status(context: &CaseContext) -> Result<()> {
+    let jobs = jobs(context);
     let spec = json!({"completionMode": "NonIndexed", "completions": 4});
-    let created = jobs.create(job(scene, IDLE, spec))?;
+    let created = jobs.create(job(context, IDLE, spec))?;
     jobs.wait_for("work", &|job| {
         expect_fields(&job["status"], &json!({"ready": 2}))
     })?;
-    let own = |time: &str| json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "lastTransitionTime": time}]}});
-    let first = own("2026-01-01T10:00:00Z");
+    let custom_status = |time: &str| json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "lastTransitionTime": time}]}});
+    let first = custom_status("2026-01-01T10:00:00Z");
     let patch = with(
         first.clone(),
         json!({"metadata": {"annotations": {"seen": "true"}}}),
@@ -214,7 +218,7 @@ fn status(scene: &CaseContext) -> Result<()> {
         })?,
         &first,
     )?;
-    jobs.set("work/status", &own("2026-01-01T11:00:00Z"))?;
+    jobs.set("work/status", &custom_status("2026-01-01T11:00:00Z"))?;
     let read = jobs.dynamic().get("work/status")?;
     ensure!(
         read["metadata"]["uid"] == created["metadata"]["uid"],

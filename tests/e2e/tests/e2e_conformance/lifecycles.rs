@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{Objects, STRATEGIC, expect_fields, labelled, name, until};
+use crate::objects::{Objects, STRATEGIC, expect_fields, label_query, name, wait_until};
 use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
@@ -42,9 +42,9 @@ pub fn label_by_update(objects: &Objects, created: &Value) -> Result<String> {
 }
 
 /// Deletes by name or query, and waits until no object matches `selector`.
-pub fn remove(objects: &Objects, what: &str, selector: &str) -> Result<()> {
-    objects.delete(what)?;
-    until(&format!("{what} is deleted"), &|| {
+pub fn remove(objects: &Objects, name_or_query: &str, selector: &str) -> Result<()> {
+    objects.delete(name_or_query)?;
+    wait_until(&format!("{name_or_query} is deleted"), &|| {
         objects.expect_count(selector, 0)
     })
 }
@@ -62,15 +62,15 @@ pub fn run_lifecycle(
         &label_by_patch(objects, &first, media_type)?,
     )?;
     let selector = label_by_update(objects, &objects.create(object("second"))?)?;
-    remove(objects, &labelled(&selector), &selector)
+    remove(objects, &label_query(&selector), &selector)
 }
 
 /// Tests the lifecycle of a Node object that has no real machine.
-fn node(scene: &CaseContext) -> Result<()> {
-    let nodes = scene.global("v1", "Node");
+fn node(context: &CaseContext) -> Result<()> {
+    let nodes = context.cluster_scoped("v1", "Node");
     let ready = json!({"type": "Ready", "status": "True", "reason": "Said", "message": "so its maker says"});
     let created = nodes.create(
-        json!({"metadata": {"name": scene.namespace}, "spec": {"unschedulable": true},
+        json!({"metadata": {"name": context.namespace}, "spec": {"unschedulable": true},
         "status": {"phase": "Running", "conditions": [ready]}}),
     )?;
     label_by_patch(&nodes, &created, STRATEGIC)?;
@@ -79,9 +79,9 @@ fn node(scene: &CaseContext) -> Result<()> {
     nodes.wait_for_deletion(name(&created))
 }
 
-fn config_map(scene: &CaseContext) -> Result<()> {
-    let maps = scene.core("ConfigMap");
-    let map = |data: &Value| json!({"metadata": {"name": "settings", "namespace": scene.namespace}, "data": data});
+fn config_map(context: &CaseContext) -> Result<()> {
+    let maps = context.core("ConfigMap");
+    let map = |data: &Value| json!({"metadata": {"name": "settings", "namespace": context.namespace}, "data": data});
     maps.create(map(&json!({"one": "1", "two": "2"})))?;
     // An update without a `resourceVersion` is unconditional.
     let data = json!({"three": "3"});

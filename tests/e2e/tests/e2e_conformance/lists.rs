@@ -6,7 +6,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::objects::{
-    Objects, expect_error, expect_event, expect_fields, items, name, revision, text, until, with,
+    Objects, expect_error, expect_event, expect_fields, items, name, revision, text, wait_until,
+    with,
 };
 use crate::webhooks::Webhook;
 use crate::wire::escaped;
@@ -34,9 +35,9 @@ fn numbered(number: usize) -> String {
     format!("number-{number:04}")
 }
 
-fn templates<'a>(scene: &'a CaseContext) -> Result<Objects<'a>> {
-    let templates = scene.core("PodTemplate");
-    let template = json!({"spec": {"containers": [{"name": "main", "image": scene.image}]}});
+fn templates<'a>(context: &'a CaseContext) -> Result<Objects<'a>> {
+    let templates = context.core("PodTemplate");
+    let template = json!({"spec": {"containers": [{"name": "main", "image": context.image}]}});
     // Create in reverse, to check that lists are ordered by name and not by creation.
     for number in (0..COUNT).rev() {
         templates.create(json!({"metadata": {"name": numbered(number)}, "template": template}))?;
@@ -48,32 +49,32 @@ fn page(templates: &Objects, limit: usize, token: &str) -> Result<Value> {
     templates.get(&format!("?continue={}&limit={limit}", escaped(token)))
 }
 
-/// Reads the remaining pages from a continue token that follows `seen` objects. Returns the revision that all pages
-/// share.
+/// Reads the remaining pages, starting at a continue token that was returned after `count` objects. Returns the
+/// revision that all pages share.
 fn read_remaining_pages(
     templates: &Objects,
     limit: usize,
     token: &str,
-    mut seen: usize,
+    mut count: usize,
 ) -> Result<u128> {
     let (mut token, mut revisions) = (token.to_owned(), BTreeSet::new());
-    while seen < COUNT {
+    while count < COUNT {
         let page = page(templates, limit, &token)?;
-        let end = COUNT.min(seen + limit);
+        let end = COUNT.min(count + limit);
         let names: Vec<&str> = items(&page["items"]).iter().map(name).collect();
         ensure!(
-            names == (seen..end).map(numbered).collect::<Vec<_>>(),
-            "unexpected page after {seen} objects: {names:?}"
+            names == (count..end).map(numbered).collect::<Vec<_>>(),
+            "unexpected page after {count} objects: {names:?}"
         );
         let metadata = &page["metadata"];
         expect_fields(
             metadata,
             &json!({"remainingItemCount": (end < COUNT).then_some(COUNT - end)}),
         )?;
-        (token, seen) = (text(&metadata["continue"]).to_owned(), end);
+        (token, count) = (text(&metadata["continue"]).to_owned(), end);
         ensure!(
-            token.is_empty() == (seen == COUNT),
-            "unexpected continue token after {seen} objects: {metadata}"
+            token.is_empty() == (count == COUNT),
+            "unexpected continue token after {count} objects: {metadata}"
         );
         revisions.insert(revision(&page)?);
     }
@@ -84,22 +85,22 @@ fn read_remaining_pages(
     revisions.pop_first().context("no page was read")
 }
 
-fn pages(scene: &CaseContext) -> Result<()> {
-    let templates = templates(scene)?;
+fn pages(context: &CaseContext) -> Result<()> {
+    let templates = templates(context)?;
     for limit in [17, 17, 17, COUNT + 1] {
         read_remaining_pages(&templates, limit, "", 0)?;
     }
     Ok(())
 }
 
-fn pages_after_compaction(scene: &CaseContext) -> Result<()> {
-    let (templates, limit) = (templates(scene)?, COUNT / 10);
+fn pages_after_compaction(context: &CaseContext) -> Result<()> {
+    let (templates, limit) = (templates(context)?, COUNT / 10);
     let first = page(&templates, limit, "")?;
     expect_fields(
         &first["metadata"],
         &json!({"remainingItemCount": COUNT - limit}),
     )?;
-    let status = until("the list's revision is compacted", &|| {
+    let status = wait_until("the list's revision is compacted", &|| {
         let second = page(&templates, limit, text(&first["metadata"]["continue"]));
         expect_error(second.map(|_| "the second page".into()), 410, "Expired")
     })?;
@@ -135,8 +136,8 @@ fn conversion_response(review: &Value) -> Value {
     json!({"result": {"status": "Success"}, "convertedObjects": objects})
 }
 
-fn by_fields(scene: &CaseContext) -> Result<()> {
-    let webhook = Webhook::start(scene, conversion_response)?;
+fn by_fields(context: &CaseContext) -> Result<()> {
+    let webhook = Webhook::start(context, conversion_response)?;
     let version = |name: &str, fields: &[&str]| {
         let strings = fields
             .iter()
@@ -151,20 +152,20 @@ fn by_fields(scene: &CaseContext) -> Result<()> {
     let conversion =
         json!({"clientConfig": webhook.client, "conversionReviewVersions": ["v1", "v1beta1"]});
     let group = crate::discovery::create_crd(
-        scene,
+        context,
         "Target",
         json!({
         "versions": [version("v1", &["hostPort"]), version("v2", &["host", "port"])],
         "conversion": {"strategy": "Webhook", "webhook": conversion}}),
     )?;
     let [v1, v2] = ["v1", "v2"].map(|version| {
-        scene
-            .local(&format!("{group}/{version}"), "Target")
+        context
+            .namespaced(&format!("{group}/{version}"), "Target")
             .dynamic()
     });
-    let named = |name: &str| json!({"metadata": {"name": name}});
-    until("the conversion webhook works", &|| {
-        v2.send("POST", "?dryRun=All", named("trial"))
+    let object_named = |name: &str| json!({"metadata": {"name": name}});
+    wait_until("the conversion webhook works", &|| {
+        v2.send("POST", "?dryRun=All", object_named("trial"))
     })?;
     let by = |selector: &str| format!("?fieldSelector={}", escaped(selector));
     let views: [(&Objects, String, &[&str]); 4] = [
@@ -180,12 +181,18 @@ fn by_fields(scene: &CaseContext) -> Result<()> {
             (objects.streaming_list(query)?, *names),
         ]);
     }
-    v2.create(with(named("a"), json!({"host": "near", "port": "80"})))?;
-    v2.create(with(named("b"), json!({"host": "near", "port": "8080"})))?;
-    v2.create(with(named("c"), json!({"host": "far"})))?;
+    v2.create(with(
+        object_named("a"),
+        json!({"host": "near", "port": "80"}),
+    ))?;
+    v2.create(with(
+        object_named("b"),
+        json!({"host": "near", "port": "8080"}),
+    ))?;
+    v2.create(with(object_named("c"), json!({"host": "far"})))?;
     for (objects, query, names) in &views {
-        let wanted: Vec<Value> = names.iter().map(|name| named(name)).collect();
-        expect_fields(&objects.get(query)?["items"], &json!(wanted)).context(query.clone())?;
+        let expected: Vec<Value> = names.iter().map(|name| object_named(name)).collect();
+        expect_fields(&objects.get(query)?["items"], &json!(expected)).context(query.clone())?;
     }
     // One object is deleted and one stops matching the selector. Watches see both as deletions.
     v2.send(
@@ -201,7 +208,7 @@ fn by_fields(scene: &CaseContext) -> Result<()> {
     for (mut watch, names) in watches {
         for type_ in ["ADDED", "DELETED"] {
             for name in names {
-                expect_event(&mut watch, type_, &named(name))?;
+                expect_event(&mut watch, type_, &object_named(name))?;
             }
         }
     }

@@ -30,7 +30,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Registry, Rest};
 
 use context::CaseContext;
-use wire::Wire;
+use wire::ApiConnection;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// Number of concurrent cases. They mostly wait, but more would starve node heartbeats of CPU.
@@ -89,38 +89,38 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
     ];
     let cluster = Cluster::up_with(&size, environment)?;
     let rest = Rest::of_kubeconfig(&cluster.data().join("kubeconfig"), cluster.scratch())?;
-    let wanted = std::env::var("TRIREME_CASES").unwrap_or_default();
-    let cases: Vec<&Case> = cases.iter().filter(|it| it.0.contains(&wanted)).collect();
-    let (begun, passed) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let one = |number: usize, case: &Case| {
-        let scene = CaseContext {
-            wire: Wire::new(&rest)?,
+    let filter = std::env::var("TRIREME_CASES").unwrap_or_default();
+    let cases: Vec<&Case> = cases.iter().filter(|it| it.0.contains(&filter)).collect();
+    let (next_case, passed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let run_case = |number: usize, case: &Case| {
+        let context = CaseContext {
+            wire: ApiConnection::new(&rest)?,
             cluster: &cluster,
             namespace: format!("case-{number}"),
             image: &image,
             other_image: &other_image,
         };
-        scene.open()?;
-        case.1(&scene)?;
-        scene
-            .global("v1", "Namespace")
-            .delete(&scene.namespace)
+        context.open()?;
+        case.1(&context)?;
+        context
+            .cluster_scoped("v1", "Namespace")
+            .delete(&context.namespace)
             .map(drop)
             .or_else(|error| {
                 // The case may have deleted the namespace itself.
-                scene
-                    .global("v1", "Namespace")
-                    .expect_not_found(&scene.namespace)
+                context
+                    .cluster_scoped("v1", "Namespace")
+                    .expect_not_found(&context.namespace)
                     .context(error)
             })
     };
     let work = || {
         loop {
-            let (number, begin) = (begun.fetch_add(1, Ordering::Relaxed), Instant::now());
+            let (number, begin) = (next_case.fetch_add(1, Ordering::Relaxed), Instant::now());
             let Some(case) = cases.get(number) else {
                 return;
             };
-            match one(number, case) {
+            match run_case(number, case) {
                 Ok(()) => {
                     passed.fetch_add(1, Ordering::Relaxed);
                     println!("passed {:5.1} s  {}", begin.elapsed().as_secs_f64(), case.0);

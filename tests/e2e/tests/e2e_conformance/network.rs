@@ -4,8 +4,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::objects::{
-    MERGE, Objects, STRATEGIC, expect_event, expect_fields, find_item, items, labelled, name,
-    until, with,
+    MERGE, Objects, STRATEGIC, expect_event, expect_fields, find_item, items, label_query, name,
+    wait_until, with,
 };
 use crate::{Case, CaseContext};
 
@@ -52,16 +52,16 @@ pub const CASES: &[Case] = &[
     ),
 ];
 
-pub fn slices<'a>(scene: &'a CaseContext) -> Objects<'a> {
-    scene.local("discovery.k8s.io/v1", "EndpointSlice")
+pub fn slices<'a>(context: &'a CaseContext) -> Objects<'a> {
+    context.namespaced("discovery.k8s.io/v1", "EndpointSlice")
 }
 
-pub fn of_service(service: &str) -> String {
+pub fn service_selector(service: &str) -> String {
     format!("kubernetes.io/service-name={service}")
 }
 
-pub fn service(scene: &CaseContext, name: &str, spec: Value) -> Result<Value> {
-    scene
+pub fn service(context: &CaseContext, name: &str, spec: Value) -> Result<Value> {
+    context
         .core("Service")
         .create(json!({"metadata": {"name": name}, "spec": spec}))
 }
@@ -71,7 +71,7 @@ type ServiceTargets = (&'static str, Vec<(Value, u16)>);
 
 /// Creates two pods that use the same name for different ports, one Service with a numeric target port, and one with
 /// the named port.
-fn numbered_and_named(scene: &CaseContext) -> Result<[ServiceTargets; 2]> {
+fn numbered_and_named(context: &CaseContext) -> Result<[ServiceTargets; 2]> {
     let pods = [
         ("one", json!([{"name": "web", "containerPort": 3000}])),
         (
@@ -81,9 +81,9 @@ fn numbered_and_named(scene: &CaseContext) -> Result<[ServiceTargets; 2]> {
     ];
     for (name, ports) in pods {
         let labels = json!({"metadata": {"labels": {name: "yes", "any": "yes"}}});
-        scene
+        context
             .core("Pod")
-            .create(with(scene.pod(name, json!({"ports": ports})), labels))?;
+            .create(with(context.pod(name, json!({"ports": ports})), labels))?;
     }
     for (name, label, target) in [
         ("numbered", "one", json!(3000)),
@@ -91,12 +91,12 @@ fn numbered_and_named(scene: &CaseContext) -> Result<[ServiceTargets; 2]> {
     ] {
         let port = json!({"name": "http", "port": 80, "targetPort": target, "protocol": "TCP"});
         service(
-            scene,
+            context,
             name,
             json!({"selector": {label: "yes"}, "publishNotReadyAddresses": true, "ports": [port]}),
         )?;
     }
-    let (one, two) = (scene.ready("one")?, scene.ready("two")?);
+    let (one, two) = (context.ready("one")?, context.ready("two")?);
     Ok([
         ("numbered", vec![(one.clone(), 3000)]),
         ("named", vec![(one, 3000), (two, 3001)]),
@@ -105,7 +105,7 @@ fn numbered_and_named(scene: &CaseContext) -> Result<[ServiceTargets; 2]> {
 
 /// Checks that `parts` has exactly one entry per target. `part` builds the expected fields from the pod's IP and object
 /// reference.
-fn has_parts(
+fn expect_entries(
     parts: &Value,
     targets: &[(Value, u16)],
     part: fn(&Value, Value) -> Value,
@@ -126,15 +126,15 @@ fn has_parts(
     Ok(())
 }
 
-fn slices_of_pods(scene: &CaseContext) -> Result<()> {
-    let slices = slices(scene);
-    for (service, targets) in numbered_and_named(scene)? {
+fn slices_of_pods(context: &CaseContext) -> Result<()> {
+    let slices = slices(context);
+    for (service, targets) in numbered_and_named(context)? {
         let complete = || {
-            until(
+            wait_until(
                 &format!("the EndpointSlices of {service} are complete"),
                 &|| {
-                    let listed = json!(slices.list(&of_service(service))?);
-                    has_parts(
+                    let listed = json!(slices.list(&service_selector(service))?);
+                    expect_entries(
                         &listed,
                         &targets,
                         |address, pod| json!({"endpoints": [{"addresses": [address], "targetRef": pod}]}),
@@ -151,10 +151,10 @@ fn slices_of_pods(scene: &CaseContext) -> Result<()> {
     Ok(())
 }
 
-fn endpoints_of_pods(scene: &CaseContext) -> Result<()> {
-    for (service, targets) in numbered_and_named(scene)? {
-        scene.core("Endpoints").wait_for(service, &|endpoints| {
-            has_parts(
+fn endpoints_of_pods(context: &CaseContext) -> Result<()> {
+    for (service, targets) in numbered_and_named(context)? {
+        context.core("Endpoints").wait_for(service, &|endpoints| {
+            expect_entries(
                 &endpoints["subsets"],
                 &targets,
                 |address, pod| json!({"addresses": [{"ip": address, "targetRef": pod}]}),
@@ -164,18 +164,18 @@ fn endpoints_of_pods(scene: &CaseContext) -> Result<()> {
     Ok(())
 }
 
-fn service_without_pods(scene: &CaseContext) -> Result<Value> {
+fn service_without_pods(context: &CaseContext) -> Result<Value> {
     service(
-        scene,
+        context,
         "empty",
         json!({"selector": {"nobody": "has-this"}, "ports": [{"name": "http", "port": 80}]}),
     )
 }
 
-fn slices_without_pods(scene: &CaseContext) -> Result<()> {
-    let (slices, selector) = (slices(scene), of_service("empty"));
-    service_without_pods(scene)?;
-    until("an EndpointSlice exists", &|| {
+fn slices_without_pods(context: &CaseContext) -> Result<()> {
+    let (slices, selector) = (slices(context), service_selector("empty"));
+    service_without_pods(context)?;
+    wait_until("an EndpointSlice exists", &|| {
         slices.expect_count(&selector, 1)
     })?;
     let labels =
@@ -184,24 +184,24 @@ fn slices_without_pods(scene: &CaseContext) -> Result<()> {
         expect_fields(&slice["metadata"]["labels"], &labels)?;
         ensure!(items(&slice["endpoints"]).is_empty(), "{slice}");
     }
-    scene.core("Service").delete("empty")?;
-    until("the EndpointSlice is deleted", &|| {
+    context.core("Service").delete("empty")?;
+    wait_until("the EndpointSlice is deleted", &|| {
         slices.expect_count(&selector, 0)
     })
 }
 
-fn endpoints_without_pods(scene: &CaseContext) -> Result<()> {
-    service_without_pods(scene)?;
-    scene
+fn endpoints_without_pods(context: &CaseContext) -> Result<()> {
+    service_without_pods(context)?;
+    context
         .core("Endpoints")
         .wait_for("empty", &|it| expect_fields(it, &json!({"subsets": null})))?;
-    scene.core("Service").delete("empty")?;
-    scene.core("Endpoints").wait_for_deletion("empty")
+    context.core("Service").delete("empty")?;
+    context.core("Endpoints").wait_for_deletion("empty")
 }
 
 /// Tests manually managed Endpoints. They have no Service, so no traffic is sent to their addresses.
-fn manual_endpoints(scene: &CaseContext) -> Result<()> {
-    let (endpoints, selector) = (scene.core("Endpoints"), "kept=by-hand");
+fn manual_endpoints(context: &CaseContext) -> Result<()> {
+    let (endpoints, selector) = (context.core("Endpoints"), "kept=by-hand");
     let subsets = |address: &str, name: &str, port: u16| json!({"subsets": [{"addresses": [{"ip": address}], "ports": [{"name": name, "port": port}]}]});
     let stage = |stage: &str| json!({"metadata": {"name": "own", "labels": {"kept": "by-hand", "stage": stage}}});
     let mut watch = endpoints.watch_from_list(selector)?;
@@ -214,18 +214,18 @@ fn manual_endpoints(scene: &CaseContext) -> Result<()> {
     endpoints.patch_and_verify(&created, "", STRATEGIC, &patch)?;
     expect_event(&mut watch, "MODIFIED", &patch)?;
     expect_fields(&endpoints.get("own")?, &patch)?;
-    endpoints.delete(&labelled(selector))?;
+    endpoints.delete(&label_query(selector))?;
     expect_event(&mut watch, "DELETED", &stage("patched"))?;
     endpoints.expect_not_found("own")
 }
 
 /// Tests the status of a Service with a third-party load balancer class. Service conditions may omit the transition
 /// time.
-fn status(scene: &CaseContext) -> Result<()> {
-    let services = scene.core("Service");
+fn status(context: &CaseContext) -> Result<()> {
+    let services = context.core("Service");
     let mut watch = services.watch_from_list("")?;
     let spec = json!({"type": "LoadBalancer", "loadBalancerClass": "example.com/other", "ports": [{"name": "http", "port": 80}]});
-    let created = service(scene, "balanced", spec)?;
+    let created = service(context, "balanced", spec)?;
     expect_event(&mut watch, "ADDED", &json!({}))?;
     expect_fields(
         &services.dynamic().get("balanced/status")?,
@@ -234,9 +234,9 @@ fn status(scene: &CaseContext) -> Result<()> {
     let address = json!({"metadata": {"annotations": {"seen": "true"}}, "status": {"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}}});
     services.patch_and_verify(&created, "/status", MERGE, &address)?;
     expect_event(&mut watch, "MODIFIED", &address)?;
-    let own = json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "reason": "Said", "message": "by a client"}]}});
-    services.set("balanced/status", &own)?;
-    expect_event(&mut watch, "MODIFIED", &with(address, own))?;
+    let expected = json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "reason": "Said", "message": "by a client"}]}});
+    services.set("balanced/status", &expected)?;
+    expect_event(&mut watch, "MODIFIED", &with(address, expected))?;
     // This is how Go serializes a Service that has only a label.
     let label = json!({"metadata": {"labels": {"stage": "patched"}}, "spec": {}, "status": {"loadBalancer": {}}});
     services.patch_and_verify(&created, "", STRATEGIC, &label)?;
@@ -252,43 +252,43 @@ fn in_default(objects: Objects<'_>) -> Objects<'_> {
     }
 }
 
-fn kubernetes_service(scene: &CaseContext) -> Result<()> {
-    let service = in_default(scene.core("Service")).get("kubernetes")?;
+fn kubernetes_service(context: &CaseContext) -> Result<()> {
+    let service = in_default(context.core("Service")).get("kubernetes")?;
     expect_fields(
         &service["spec"],
         &json!({"ports": [{"name": "https", "port": 443}]}),
     )
 }
 
-fn kubernetes_endpoints(scene: &CaseContext) -> Result<()> {
-    let address = &scene.cluster.machine("server-1")?["address"];
-    let endpoints = in_default(scene.core("Endpoints")).get("kubernetes")?;
+fn kubernetes_endpoints(context: &CaseContext) -> Result<()> {
+    let address = &context.cluster.machine("server-1")?["address"];
+    let endpoints = in_default(context.core("Endpoints")).get("kubernetes")?;
     expect_fields(
         &endpoints,
         &json!({"subsets": [{"addresses": [{"ip": address}], "ports": [{"port": 6443}]}]}),
     )?;
-    let slices = in_default(slices(scene)).list(&of_service("kubernetes"))?;
+    let slices = in_default(slices(context)).list(&service_selector("kubernetes"))?;
     expect_fields(
         &json!(slices),
         &json!([{"addressType": "IPv4", "endpoints": [{"addresses": [address]}], "ports": [{"port": 6443}]}]),
     )
 }
 
-fn service_cidrs(scene: &CaseContext) -> Result<()> {
-    let ranges = scene.global("networking.k8s.io/v1", "ServiceCIDR");
-    let own = json!({"metadata": {"name": "kubernetes", "uid": ranges.get("kubernetes")?["metadata"]["uid"]}});
+fn service_cidrs(context: &CaseContext) -> Result<()> {
+    let cidrs = context.cluster_scoped("networking.k8s.io/v1", "ServiceCIDR");
+    let expected = json!({"metadata": {"name": "kubernetes", "uid": cidrs.get("kubernetes")?["metadata"]["uid"]}});
     let typed = with(
-        own.clone(),
-        json!({"apiVersion": ranges.api_version, "kind": ranges.kind}),
+        expected.clone(),
+        json!({"apiVersion": cidrs.api_version, "kind": cidrs.kind}),
     );
-    expect_fields(&ranges.dynamic().get("kubernetes/status")?, &typed)?;
-    find_item(&ranges.get("")?["items"], &own)?;
-    expect_event(&mut ranges.watch("?")?, "ADDED", &own).map(drop)
+    expect_fields(&cidrs.dynamic().get("kubernetes/status")?, &typed)?;
+    find_item(&cidrs.get("")?["items"], &expected)?;
+    expect_event(&mut cidrs.watch("?")?, "ADDED", &expected).map(drop)
 }
 
-/// Tests IPAddress objects, using addresses that no Service could be allocated.
-fn addresses(scene: &CaseContext) -> Result<()> {
-    let addresses = scene.global("networking.k8s.io/v1", "IPAddress");
+/// Tests IPAddress objects, using addresses that can never be allocated to a Service.
+fn addresses(context: &CaseContext) -> Result<()> {
+    let addresses = context.cluster_scoped("networking.k8s.io/v1", "IPAddress");
     let parent = json!({"group": "example", "resource": "things", "namespace": "elsewhere", "name": "thing"});
     let make = |name: &str, sort: &str| {
         addresses.create(json!({"metadata": {"name": name, "labels": {"sort": sort}}, "spec": {"parentRef": parent}}))
@@ -302,13 +302,13 @@ fn addresses(scene: &CaseContext) -> Result<()> {
     addresses.set(name(&broadcast), &note("updated"))?;
     addresses.expect_count("sort=broadcast", 1)?;
     expect_event(
-        &mut addresses.watch(&labelled("sort=broadcast"))?,
+        &mut addresses.watch(&label_query("sort=broadcast"))?,
         "ADDED",
         &with(note("patched"), note("updated")),
     )?;
     addresses.delete(name(&broadcast))?;
     addresses.expect_not_found(name(&broadcast))?;
     addresses.get(name(&link))?;
-    addresses.delete(&labelled("sort=link"))?;
+    addresses.delete(&label_query("sort=link"))?;
     addresses.expect_count("sort=link", 0)
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::TIMEOUT;
-use crate::wire::{JSON, PROTOBUF, StatusError, StreamingResponse, Wire, escaped};
+use crate::wire::{ApiConnection, JSON, PROTOBUF, StatusError, StreamingResponse, escaped};
 
 pub const MERGE: &str = "application/merge-patch+json";
 pub const STRATEGIC: &str = "application/strategic-merge-patch+json";
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
 pub struct Objects<'a> {
-    pub wire: &'a Wire,
+    pub wire: &'a ApiConnection,
     pub api_version: String,
     pub kind: &'a str,
     pub namespace: Option<&'a str>,
@@ -105,7 +105,7 @@ impl<'a> Objects<'a> {
     }
 
     pub fn list(&self, selector: &str) -> Result<Vec<Value>> {
-        Ok(items(&self.get(&labelled(selector))?["items"]).to_vec())
+        Ok(items(&self.get(&label_query(selector))?["items"]).to_vec())
     }
 
     pub fn expect_count(&self, selector: &str, count: usize) -> Result<()> {
@@ -179,14 +179,14 @@ impl<'a> Objects<'a> {
     }
 
     pub fn wait_for_deletion(&self, name: &str) -> Result<()> {
-        until(&format!("{name} is deleted"), &|| {
+        wait_until(&format!("{name} is deleted"), &|| {
             self.expect_not_found(name)
         })
     }
 
     /// Waits until the object passes the check, and returns it.
     pub fn wait_for(&self, name: &str, passes: &dyn Fn(&Value) -> Result<()>) -> Result<Value> {
-        until(&format!("{} {name}", self.kind), &|| {
+        wait_until(&format!("{} {name}", self.kind), &|| {
             let object = self.get(name)?;
             passes(&object).map(|()| object)
         })
@@ -199,7 +199,7 @@ impl<'a> Objects<'a> {
 
     /// Lists, and then watches from the list's revision.
     pub fn watch_from_list(&self, selector: &str) -> Result<StreamingResponse> {
-        let query = labelled(selector);
+        let query = label_query(selector);
         let after = revision(&self.get(&query)?)?;
         self.watch(&format!("{query}&resourceVersion={after}"))
     }
@@ -224,12 +224,12 @@ impl<'a> Objects<'a> {
     }
 }
 
-pub fn labelled(selector: &str) -> String {
+pub fn label_query(selector: &str) -> String {
     format!("?labelSelector={}", escaped(selector))
 }
 
 /// Returns the next event that is not a bookmark.
-pub fn next(watch: &mut StreamingResponse) -> Result<(String, Value)> {
+pub fn next_event(watch: &mut StreamingResponse) -> Result<(String, Value)> {
     loop {
         let (type_, object) = watch.event().context("failed to read a watch event")?;
         if type_ != "BOOKMARK" {
@@ -245,7 +245,7 @@ pub fn expect_event(
     fields: &Value,
 ) -> Result<Value> {
     loop {
-        let (type_, object) = next(watch)?;
+        let (type_, object) = next_event(watch)?;
         if type_ == expected && expect_fields(&object, fields).is_ok() {
             return Ok(object);
         }
@@ -256,15 +256,15 @@ pub fn expect_event(
     }
 }
 
-pub fn until<T>(what: &str, check: &dyn Fn() -> Result<T>) -> Result<T> {
+pub fn wait_until<T>(description: &str, check: &dyn Fn() -> Result<T>) -> Result<T> {
     let pausing = || check().inspect_err(|_| std::thread::sleep(POLL_INTERVAL));
-    Ok(e2e::eventually(what, TIMEOUT, pausing)?.0)
+    Ok(e2e::eventually(description, TIMEOUT, pausing)?.0)
 }
 
 fn code(error: &anyhow::Error) -> Option<u16> {
     error
         .downcast_ref::<StatusError>()
-        .map(|refusal| refusal.code)
+        .map(|status_error| status_error.code)
 }
 
 /// Checks that a request failed with this code and reason, and returns its `Status`.
@@ -310,7 +310,7 @@ pub fn find_item<'a>(list: &'a Value, expected: &Value) -> Result<&'a Value> {
     actual.with_context(|| format!("no item matches {expected} in {list}"))
 }
 
-pub fn condition(object: &Value, expected: &Value) -> Result<()> {
+pub fn expect_condition(object: &Value, expected: &Value) -> Result<()> {
     let status = &object["status"];
     let actual = find_item(&status["conditions"], expected);
     actual

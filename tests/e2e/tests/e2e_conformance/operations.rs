@@ -5,7 +5,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use crate::objects::{
-    MERGE, Objects, condition, expect_event, expect_fields, items, labelled, name, with,
+    MERGE, Objects, expect_condition, expect_event, expect_fields, items, label_query, name, with,
 };
 use crate::policies::{ADMISSION, deployments, set_replicas_mutation};
 use crate::{Case, CaseContext};
@@ -40,15 +40,15 @@ pub const CASES: &[Case] = &[
 const FLOWCONTROL: &str = "flowcontrol.apiserver.k8s.io/v1";
 
 /// Runs the API operations on three objects. `specs` holds the initial spec, a patch and an update for one of them.
-/// `more` runs on that object before all are deleted.
+/// `extra_checks` runs on that object before all are deleted.
 fn run_operations(
-    scene: &CaseContext,
+    context: &CaseContext,
     objects: &Objects,
     specs: [Value; 3],
-    more: fn(&Objects, &Value) -> Result<()>,
+    extra_checks: fn(&Objects, &Value) -> Result<()>,
 ) -> Result<()> {
     crate::discovery::expect_in_discovery(objects, &[""])?;
-    let ([first, patched, updated], selector) = (specs, &scene.namespace);
+    let ([first, patched, updated], selector) = (specs, &context.namespace);
     let object = json!({"metadata": {"generateName": format!("{selector}-"), "labels": {selector: "its"}}, "spec": first});
     objects.create(object.clone())?;
     objects.create(object.clone())?;
@@ -65,11 +65,11 @@ fn run_operations(
     objects.set(name(&created), &updated)?;
     expect_event(&mut watch, "MODIFIED", &patched)?;
     expect_event(&mut watch, "MODIFIED", &updated)?;
-    more(objects, &created)?;
+    extra_checks(objects, &created)?;
     objects.delete(name(&created))?;
     objects.expect_not_found(name(&created))?;
     objects.expect_count(selector, 2)?;
-    objects.delete(&labelled(selector))?;
+    objects.delete(&label_query(selector))?;
     objects.expect_count(selector, 0)
 }
 
@@ -81,9 +81,9 @@ fn no_status(_: &Objects, _: &Value) -> Result<()> {
 fn status(objects: &Objects, created: &Value, fields: &Value) -> Result<()> {
     crate::discovery::expect_in_discovery(objects, &["/status"])?;
     let path = format!("{}/status", name(created));
-    let itself = json!({"apiVersion": objects.api_version, "kind": objects.kind, "metadata": {"uid": created["metadata"]["uid"]}});
-    expect_fields(&objects.dynamic().get(&path)?, &itself)?;
-    let own = |type_: &str| {
+    let identity = json!({"apiVersion": objects.api_version, "kind": objects.kind, "metadata": {"uid": created["metadata"]["uid"]}});
+    expect_fields(&objects.dynamic().get(&path)?, &identity)?;
+    let custom_condition = |type_: &str| {
         with(
             json!({"type": type_, "status": "False", "reason": "said"}),
             fields.clone(),
@@ -93,44 +93,44 @@ fn status(objects: &Objects, created: &Value, fields: &Value) -> Result<()> {
         created,
         "/status",
         MERGE,
-        &json!({"status": {"conditions": [own("Patched")]}}),
+        &json!({"status": {"conditions": [custom_condition("Patched")]}}),
     )?;
     let updated = objects.update(&path, &|object| {
         let conditions = &mut object["status"]["conditions"];
-        *conditions = json!([items(conditions), &[own("Updated")]].concat());
+        *conditions = json!([items(conditions), &[custom_condition("Updated")]].concat());
     })?;
-    condition(&updated, &own("Updated"))
+    expect_condition(&updated, &custom_condition("Updated"))
 }
 
 fn flowcontrol_status(objects: &Objects, created: &Value) -> Result<()> {
     status(objects, created, &json!({}))
 }
 
-fn flow_schemas(scene: &CaseContext) -> Result<()> {
+fn flow_schemas(context: &CaseContext) -> Result<()> {
     let rule = json!({"subjects": [{"kind": "User", "user": {"name": "nobody"}}], "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}]});
     let rest = json!({"priorityLevelConfiguration": {"name": "global-default"}, "distinguisherMethod": {"type": "ByUser"}, "rules": [rule]});
     let [first, patched, updated] = [10000, 9999, 9000].map(|it| json!({"matchingPrecedence": it}));
     run_operations(
-        scene,
-        &scene.global(FLOWCONTROL, "FlowSchema"),
+        context,
+        &context.cluster_scoped(FLOWCONTROL, "FlowSchema"),
         [with(first, rest), patched, updated],
         flowcontrol_status,
     )
 }
 
-fn priority_levels(scene: &CaseContext) -> Result<()> {
+fn priority_levels(context: &CaseContext) -> Result<()> {
     let rest = json!({"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}});
     let [first, patched, updated] =
         [2, 4, 6].map(|it| json!({"limited": {"nominalConcurrencyShares": it}}));
     run_operations(
-        scene,
-        &scene.global(FLOWCONTROL, "PriorityLevelConfiguration"),
+        context,
+        &context.cluster_scoped(FLOWCONTROL, "PriorityLevelConfiguration"),
         [with(first, rest), patched, updated],
         flowcontrol_status,
     )
 }
 
-fn validating_policies(scene: &CaseContext) -> Result<()> {
+fn validating_policies(context: &CaseContext) -> Result<()> {
     let first = json!({"matchConstraints": deployments(), "validations": [{"expression": "object.spec.replicas <= 100"}]});
     let specs = [
         first,
@@ -138,8 +138,8 @@ fn validating_policies(scene: &CaseContext) -> Result<()> {
         json!({"failurePolicy": "Fail"}),
     ];
     run_operations(
-        scene,
-        &scene.global(ADMISSION, "ValidatingAdmissionPolicy"),
+        context,
+        &context.cluster_scoped(ADMISSION, "ValidatingAdmissionPolicy"),
         specs,
         |objects, created| {
             status(
@@ -151,19 +151,19 @@ fn validating_policies(scene: &CaseContext) -> Result<()> {
     )
 }
 
-fn validating_bindings(scene: &CaseContext) -> Result<()> {
+fn validating_bindings(context: &CaseContext) -> Result<()> {
     let [first, patched, updated] =
         ["Deny", "Warn", "Deny"].map(|it| json!({"validationActions": [it]}));
     let first = with(first, json!({"policyName": "absent.example.com"}));
     run_operations(
-        scene,
-        &scene.global(ADMISSION, "ValidatingAdmissionPolicyBinding"),
+        context,
+        &context.cluster_scoped(ADMISSION, "ValidatingAdmissionPolicyBinding"),
         [first, patched, updated],
         no_status,
     )
 }
 
-fn mutating_policies(scene: &CaseContext) -> Result<()> {
+fn mutating_policies(context: &CaseContext) -> Result<()> {
     let [first, patched, updated] =
         ["Never", "IfNeeded", "Never"].map(|it| json!({"reinvocationPolicy": it}));
     let first = with(
@@ -171,19 +171,19 @@ fn mutating_policies(scene: &CaseContext) -> Result<()> {
         json!({"matchConstraints": deployments(), "mutations": [set_replicas_mutation(100)]}),
     );
     run_operations(
-        scene,
-        &scene.global(ADMISSION, "MutatingAdmissionPolicy"),
+        context,
+        &context.cluster_scoped(ADMISSION, "MutatingAdmissionPolicy"),
         [first, patched, updated],
         no_status,
     )
 }
 
-fn mutating_bindings(scene: &CaseContext) -> Result<()> {
+fn mutating_bindings(context: &CaseContext) -> Result<()> {
     let specs = ["absent", "another", "absent"]
         .map(|it| json!({"policyName": format!("{it}.example.com")}));
     run_operations(
-        scene,
-        &scene.global(ADMISSION, "MutatingAdmissionPolicyBinding"),
+        context,
+        &context.cluster_scoped(ADMISSION, "MutatingAdmissionPolicyBinding"),
         specs,
         no_status,
     )

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::objects::{STRATEGIC, condition, expect_event, expect_fields, items, text, with};
+use crate::objects::{STRATEGIC, expect_condition, expect_event, expect_fields, items, text, with};
 use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
@@ -51,8 +51,8 @@ pub const LONG_CASES: &[Case] = &[(
 
 const FINALIZER: &str = "example.com/held";
 
-fn expect_generation(scene: &CaseContext, generation: u32) -> Result<()> {
-    let pods = scene.core("Pod");
+fn expect_generation(context: &CaseContext, generation: u32) -> Result<()> {
+    let pods = context.core("Pod");
     expect_fields(
         &pods.get("counted")?["metadata"],
         &json!({"generation": generation}),
@@ -62,9 +62,9 @@ fn expect_generation(scene: &CaseContext, generation: u32) -> Result<()> {
         .map(drop)
 }
 
-fn generations(scene: &CaseContext) -> Result<()> {
-    let first = json!({"spec": {"initContainers": [{"name": "first", "image": scene.image}]}});
-    scene.start(with(scene.pod("counted", json!({})), first))?;
+fn generations(context: &CaseContext) -> Result<()> {
+    let first = json!({"spec": {"initContainers": [{"name": "first", "image": context.image}]}});
+    context.start(with(context.pod("counted", json!({})), first))?;
     // These replace the default tolerations that admission added.
     let tolerations =
         json!([{"key": "paint", "operator": "Equal", "value": "wet", "effect": "NoSchedule"}]);
@@ -73,10 +73,10 @@ fn generations(scene: &CaseContext) -> Result<()> {
         (2, &|pod| pod["spec"]["tolerations"] = tolerations.clone()),
         (3, &|pod| pod["spec"]["activeDeadlineSeconds"] = 5000.into()),
         (4, &|pod| {
-            pod["spec"]["containers"][0]["image"] = scene.other_image.into()
+            pod["spec"]["containers"][0]["image"] = context.other_image.into()
         }),
         (5, &|pod| {
-            pod["spec"]["initContainers"][0]["image"] = scene.other_image.into()
+            pod["spec"]["initContainers"][0]["image"] = context.other_image.into()
         }),
         (5, &|pod| {
             pod["metadata"]["annotations"] = json!({"note": "no change of the spec"})
@@ -84,29 +84,31 @@ fn generations(scene: &CaseContext) -> Result<()> {
         (5, &|pod| pod["metadata"]["generation"] = 1.into()),
     ];
     for (generation, change) in changes {
-        scene.core("Pod").update("counted", change)?;
-        expect_generation(scene, generation)?;
+        context.core("Pod").update("counted", change)?;
+        expect_generation(context, generation)?;
     }
     Ok(())
 }
 
-fn many_generations(scene: &CaseContext) -> Result<()> {
+fn many_generations(context: &CaseContext) -> Result<()> {
     let deadline = |seconds: u32| json!({"spec": {"activeDeadlineSeconds": seconds}});
-    scene.start(with(scene.pod("counted", json!({})), deadline(5000)))?;
+    context.start(with(context.pod("counted", json!({})), deadline(5000)))?;
     for count in 1..500 {
-        scene.core("Pod").set("counted", &deadline(5000 - count))?;
+        context
+            .core("Pod")
+            .set("counted", &deadline(5000 - count))?;
     }
-    expect_generation(scene, 500)
+    expect_generation(context, 500)
 }
 
-fn last_generation(scene: &CaseContext) -> Result<()> {
+fn last_generation(context: &CaseContext) -> Result<()> {
     // The container ignores SIGTERM, so the terminating pod can still be read.
-    let pod = scene.pod("counted", json!({"command": ["sleep", "100000"]}));
-    scene.start(with(pod, json!({"metadata": {"generation": 100}})))?;
-    expect_generation(scene, 1)?;
-    let pods = scene.core("Pod");
+    let pod = context.pod("counted", json!({"command": ["sleep", "100000"]}));
+    context.start(with(pod, json!({"metadata": {"generation": 100}})))?;
+    expect_generation(context, 1)?;
+    let pods = context.core("Pod");
     let line = format!("DELETE {}", pods.path("counted?gracePeriodSeconds=600"));
-    let response = scene.wire.request(&line, crate::wire::PROTOBUF, None)?;
+    let response = context.wire.request(&line, crate::wire::PROTOBUF, None)?;
     expect_fields(
         &response,
         &json!({"kind": "Pod", "metadata": {"generation": 2}}),
@@ -127,48 +129,51 @@ fn expect_terminating(pod: &Value) -> Result<()> {
     Ok(())
 }
 
-fn remove_finalizer(scene: &CaseContext, pod: &str) -> Result<()> {
-    let pods = scene.core("Pod");
+fn remove_finalizer(context: &CaseContext, pod: &str) -> Result<()> {
+    let pods = context.core("Pod");
     pods.update(pod, &|pod| pod["metadata"]["finalizers"] = json!([]))?;
     pods.wait_for_deletion(pod)
 }
 
-fn pods_are_deleted_first(scene: &CaseContext) -> Result<()> {
-    let (namespaces, maps) = (scene.global("v1", "Namespace"), scene.core("ConfigMap"));
-    scene.start(with_finalizer(scene.pod("first", json!({}))))?;
+fn pods_are_deleted_first(context: &CaseContext) -> Result<()> {
+    let (namespaces, maps) = (
+        context.cluster_scoped("v1", "Namespace"),
+        context.core("ConfigMap"),
+    );
+    context.start(with_finalizer(context.pod("first", json!({}))))?;
     maps.create(json!({"metadata": {"name": "later"}, "data": {"a": "b"}}))?;
-    namespaces.delete(&scene.namespace)?;
-    namespaces.wait_for(&scene.namespace, &|namespace| {
+    namespaces.delete(&context.namespace)?;
+    namespaces.wait_for(&context.namespace, &|namespace| {
         expect_fields(&namespace["status"], &json!({"phase": "Terminating"}))?;
-        condition(
+        expect_condition(
             namespace,
             &json!({"type": "NamespaceDeletionContentFailure"}),
         )
     })?;
-    scene.core("Pod").wait_for("first", &expect_terminating)?;
+    context.core("Pod").wait_for("first", &expect_terminating)?;
     expect_fields(
         &maps.get("later")?["metadata"],
         &json!({"deletionTimestamp": null}),
     )?;
-    remove_finalizer(scene, "first")?;
-    namespaces.wait_for_deletion(&scene.namespace)
+    remove_finalizer(context, "first")?;
+    namespaces.wait_for_deletion(&context.namespace)
 }
 
 /// Tests preemption with two pods that compete for a node's single unit of an extended resource.
-fn preempted(scene: &CaseContext) -> Result<()> {
+fn preempted(context: &CaseContext) -> Result<()> {
     let resource = json!({"example.com/piece": "1"});
-    let offer = json!({"status": {"capacity": resource, "allocatable": resource}});
-    scene
-        .global("v1", "Node")
-        .patch("node-1/status", STRATEGIC, &offer)?;
+    let capacity_patch = json!({"status": {"capacity": resource, "allocatable": resource}});
+    context
+        .cluster_scoped("v1", "Node")
+        .patch("node-1/status", STRATEGIC, &capacity_patch)?;
     let term =
         json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["node-1"]}]});
     let affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}});
     let pod = |name: &str, priority: u32| -> Result<Value> {
-        let class = format!("{}-{name}", scene.namespace);
-        let classes = scene.global("scheduling.k8s.io/v1", "PriorityClass");
+        let class = format!("{}-{name}", context.namespace);
+        let classes = context.cluster_scoped("scheduling.k8s.io/v1", "PriorityClass");
         classes.create(json!({"metadata": {"name": class}, "value": priority}))?;
-        let pod = scene.pod(
+        let pod = context.pod(
             name,
             json!({"resources": {"requests": resource, "limits": resource}}),
         );
@@ -177,8 +182,8 @@ fn preempted(scene: &CaseContext) -> Result<()> {
             json!({"spec": {"priorityClassName": class, "affinity": affinity}}),
         ))
     };
-    let pods = scene.core("Pod");
-    scene.start(with_finalizer(pod("low", 1)?))?;
+    let pods = context.core("Pod");
+    context.start(with_finalizer(pod("low", 1)?))?;
     let mut watch = pods.watch("?fieldSelector=metadata.name%3Dlow")?;
     expect_event(&mut watch, "ADDED", &json!({}))?;
     pods.create(pod("high", 1000)?)?;
@@ -188,36 +193,35 @@ fn preempted(scene: &CaseContext) -> Result<()> {
     loop {
         let victim = expect_event(&mut watch, "MODIFIED", &json!({}))?;
         if expect_terminating(&victim).is_ok() {
-            condition(&victim, &disruption)?;
+            expect_condition(&victim, &disruption)?;
         }
         if victim["status"]["phase"] != "Running" {
             break;
         }
     }
-    remove_finalizer(scene, "low")?;
-    scene.ready("high").map(drop)
+    remove_finalizer(context, "low")?;
+    context.ready("high").map(drop)
 }
 
-fn image_volume(scene: &CaseContext) -> Result<()> {
-    let pod = scene.pod(
+fn image_volume(context: &CaseContext) -> Result<()> {
+    let pod = context.pod(
         "reader",
         json!({"volumeMounts": [{"name": "other", "mountPath": "/volume"}]}),
     );
-    let volume =
-        json!({"name": "other", "image": {"reference": scene.other_image, "pullPolicy": "Always"}});
-    scene.start(with(
+    let volume = json!({"name": "other", "image": {"reference": context.other_image, "pullPolicy": "Always"}});
+    context.start(with(
         pod,
         json!({"spec": {"securityContext": {}, "volumes": [volume]}}),
     ))?;
-    let read = scene.exec("reader", "main", "cat /etc/version /volume/etc/version")?;
+    let read = context.exec("reader", "main", "cat /etc/version /volume/etc/version")?;
     ensure!(read == "v1\nv2\n", "{read}");
     Ok(())
 }
 
-fn host_addresses(scene: &CaseContext) -> Result<()> {
+fn host_addresses(context: &CaseContext) -> Result<()> {
     let from = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": path}}});
     let container = json!({"env": [from("ONE", "status.hostIP"), from("ALL", "status.hostIPs")]});
-    scene.environment(container, &|pod| {
+    context.expect_environment(container, &|pod| {
         let all: Vec<&str> = items(&pod["status"]["hostIPs"])
             .iter()
             .map(|it| text(&it["ip"]))
@@ -231,18 +235,18 @@ fn host_addresses(scene: &CaseContext) -> Result<()> {
 
 /// Tests that environment variable names may contain any printable character except `=`.
 fn prefixes(
-    scene: &CaseContext,
+    context: &CaseContext,
     kind: &str,
     reference: &str,
-    written: fn(&str) -> String,
+    encode: fn(&str) -> String,
 ) -> Result<()> {
     const PREFIXES: [&str; 5] = ["", "1-", "$_-", "ABC_", "#@!"];
-    let data = json!({"key-1": written("one"), "key-2": written("two")});
-    scene
+    let data = json!({"key-1": encode("one"), "key-2": encode("two")});
+    context
         .core(kind)
         .create(json!({"metadata": {"name": "source"}, "data": data}))?;
     let sources = PREFIXES.map(|prefix| json!({"prefix": prefix, reference: {"name": "source"}}));
-    scene.environment(json!({"envFrom": sources}), &|_| {
+    context.expect_environment(json!({"envFrom": sources}), &|_| {
         let lines =
             PREFIXES.map(|prefix| [format!("{prefix}key-1=one"), format!("{prefix}key-2=two")]);
         lines.concat()

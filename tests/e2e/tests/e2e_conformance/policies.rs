@@ -3,7 +3,7 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use crate::objects::{expect_error, expect_fields, until, with};
+use crate::objects::{expect_error, expect_fields, wait_until, with};
 use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
@@ -46,90 +46,93 @@ pub fn set_replicas_mutation(count: u32) -> Value {
 }
 
 /// Creates a policy and a binding for the Deployments in the case's namespace.
-fn create_policy(scene: &CaseContext, kind: &str, policy: Value, binding: Value) -> Result<()> {
-    let (name, here) = (
-        format!("{}.example.com", scene.namespace),
-        json!({"namespaceSelector": scene.selector()}),
+fn create_policy(context: &CaseContext, kind: &str, policy: Value, binding: Value) -> Result<()> {
+    let (name, namespace_match) = (
+        format!("{}.example.com", context.namespace),
+        json!({"namespaceSelector": context.selector()}),
     );
     let policy = with(
         policy,
-        json!({"matchConstraints": with(deployments(), here.clone())}),
+        json!({"matchConstraints": with(deployments(), namespace_match.clone())}),
     );
-    scene
-        .global(ADMISSION, kind)
+    context
+        .cluster_scoped(ADMISSION, kind)
         .create(json!({"metadata": {"name": name}, "spec": policy}))?;
-    let binding = with(binding, json!({"policyName": name, "matchResources": here}));
+    let binding = with(
+        binding,
+        json!({"policyName": name, "matchResources": namespace_match}),
+    );
     let kind = format!("{kind}Binding");
-    scene
-        .global(ADMISSION, &kind)
+    context
+        .cluster_scoped(ADMISSION, &kind)
         .create(json!({"metadata": {"name": name}, "spec": binding}))
         .map(drop)
 }
 
 /// Creates and immediately deletes a Deployment or ReplicaSet. A scheduling gate keeps its pods from using capacity
 /// that other cases need.
-fn attempt(scene: &CaseContext, kind: &str, replicas: u32) -> Result<Value> {
-    let (objects, labels) = (scene.local("apps/v1", kind), json!({"app": kind}));
-    let pod = json!({"schedulingGates": [{"name": "example.com/never"}], "containers": [{"name": "main", "image": scene.image}]});
+fn try_create(context: &CaseContext, kind: &str, replicas: u32) -> Result<Value> {
+    let (objects, labels) = (context.namespaced("apps/v1", kind), json!({"app": kind}));
+    let pod = json!({"schedulingGates": [{"name": "example.com/never"}], "containers": [{"name": "main", "image": context.image}]});
     let created = objects.create(json!({"metadata": {"name": "attempt"}, "spec": {"replicas": replicas,
         "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}}))?;
     objects.delete("attempt")?;
     Ok(created)
 }
 
-/// Checks that the policy rejects one replica and accepts `enough` replicas.
-fn check_validation(scene: &CaseContext, policy: Value, enough: u32) -> Result<()> {
+/// Checks that the policy rejects a Deployment with one replica and accepts one with `accepted` replicas.
+fn check_validation(context: &CaseContext, policy: Value, accepted: u32) -> Result<()> {
     create_policy(
-        scene,
+        context,
         "ValidatingAdmissionPolicy",
         policy,
         json!({"validationActions": ["Deny"]}),
     )?;
-    until("the policy is enforced", &|| {
-        expect_error(attempt(scene, "Deployment", 1), 422, "Invalid")
+    wait_until("the policy is enforced", &|| {
+        expect_error(try_create(context, "Deployment", 1), 422, "Invalid")
     })?;
-    attempt(scene, "Deployment", enough)?;
-    attempt(scene, "ReplicaSet", 1).map(drop)
+    try_create(context, "Deployment", accepted)?;
+    try_create(context, "ReplicaSet", 1).map(drop)
 }
 
 /// The message expression fails because it adds a number to a string. The request must still be denied.
-fn validated(scene: &CaseContext) -> Result<()> {
+fn validated(context: &CaseContext) -> Result<()> {
     let validations = json!([
         {"expression": "object.spec.replicas > 1", "messageExpression": "'too few: ' + object.spec.replicas"},
-        {"expression": format!("namespaceObject.metadata.name == '{}'", scene.namespace), "message": "another namespace"},
+        {"expression": format!("namespaceObject.metadata.name == '{}'", context.namespace), "message": "another namespace"},
     ]);
-    check_validation(scene, json!({"validations": validations}), 2)
+    check_validation(context, json!({"validations": validations}), 2)
 }
 
-fn by_variables(scene: &CaseContext) -> Result<()> {
+fn by_variables(context: &CaseContext) -> Result<()> {
     let policy = json!({
         "variables": [{"name": "count", "expression": "object.spec.replicas"}, {"name": "isOdd", "expression": "variables.count % 2 == 1"}],
         "validations": [{"expression": "variables.count > 1"}, {"expression": "variables.isOdd"}]});
-    check_validation(scene, policy, 3)?;
-    expect_error(attempt(scene, "Deployment", 2), 422, "Invalid").map(drop)
+    check_validation(context, policy, 3)?;
+    expect_error(try_create(context, "Deployment", 2), 422, "Invalid").map(drop)
 }
 
-fn mutated(scene: &CaseContext, mutation: Value, expected: &Value) -> Result<()> {
+fn mutated(context: &CaseContext, mutation: Value, expected: &Value) -> Result<()> {
     create_policy(
-        scene,
+        context,
         "MutatingAdmissionPolicy",
         json!({"reinvocationPolicy": "Never", "mutations": [mutation]}),
         json!({}),
     )?;
     // A rejection fails the case immediately. Only wait for a policy that has not taken effect yet.
-    until(
+    wait_until(
         "the policy takes effect",
-        &|| match attempt(scene, "Deployment", 1) {
+        &|| match try_create(context, "Deployment", 1) {
             Ok(created) => expect_fields(&created, expected).map(Ok),
             Err(error) => Ok(Err(error)),
         },
     )?
 }
 
-fn annotated(scene: &CaseContext) -> Result<()> {
+fn annotated(context: &CaseContext) -> Result<()> {
     let expression = "\n\tObject{\n\t\tmetadata: Object.metadata{\n\t\t\tannotations: {\"changed-by\": \"a-policy\"}\n\t\t}\n\t}";
     mutated(
-        scene,
+        context,
         mutation(expression),
         &json!({"metadata": {"annotations": {"changed-by": "a-policy"}}}),
     )

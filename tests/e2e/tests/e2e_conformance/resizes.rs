@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::objects::{
-    STRATEGIC, condition, expect_event, expect_fields, items, revision, until, with,
+    STRATEGIC, expect_condition, expect_event, expect_fields, items, revision, wait_until, with,
 };
 use crate::{Case, CaseContext};
 
@@ -65,16 +65,16 @@ impl Size {
     }
 
     /// Checks that the output of [`READ_CGROUPS`] matches this size.
-    fn expect_cgroup_values(self, printed: &str) -> Result<()> {
-        let lines: Vec<&str> = printed.lines().collect();
+    fn expect_cgroup_values(self, output: &str) -> Result<()> {
+        let lines: Vec<&str> = output.lines().collect();
         let [version, memory, quota, weight] = lines[..] else {
-            anyhow::bail!("unexpected cgroup output: {printed}");
+            anyhow::bail!("unexpected cgroup output: {output}");
         };
         let Size((requested, _), (cpu, mebibytes)) = self;
-        // The kernel's minimum quota is 1 ms, and its minimum share is 2.
+        // The kernel's minimum CPU quota is 1 ms, and the minimum value of `cpu.shares` is 2.
         let quota_us = (cpu > 0).then(|| (cpu * 100).max(1000).to_string());
         let shares = (requested * 1024 / 1000).max(2);
-        let agrees = if version == "1" {
+        let cpu_matches = if version == "1" {
             quota == quota_us.as_deref().unwrap_or("-1") && weight == shares.to_string()
         } else {
             // Runtimes use one of two formulas to convert shares to weights.
@@ -85,12 +85,12 @@ impl Size {
             quota == format!("{} 100000", quota_us.as_deref().unwrap_or("max"))
                 && [1 + (shares - 2) * 9999 / 262_142, curved].contains(&weight.parse()?)
         };
-        let memory_agrees = match mebibytes {
+        let memory_matches = match mebibytes {
             0 => version == "1" || memory == "max",
             _ => memory == (mebibytes << 20).to_string(),
         };
         ensure!(
-            agrees && memory_agrees,
+            cpu_matches && memory_matches,
             "resources {} do not match cgroup values {lines:?}",
             self.resources()
         );
@@ -103,26 +103,26 @@ fn container_name(index: usize) -> String {
 }
 
 /// Starts the pod with a security context that meets the restricted Pod Security Standard.
-fn start(scene: &CaseContext, sizes: &[Size]) -> Result<Value> {
+fn start(context: &CaseContext, sizes: &[Size]) -> Result<Value> {
     let container = |(index, size): (usize, &Size)| {
         let security =
             json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
         let fields = json!({"resources": size.resources(), "securityContext": security});
         with(
-            scene.container(&container_name(index), "sleep 100000"),
+            context.container(&container_name(index), "sleep 100000"),
             fields,
         )
     };
     let containers: Vec<Value> = sizes.iter().enumerate().map(container).collect();
     let security = json!({"runAsNonRoot": true, "runAsUser": 1000, "seccompProfile": {"type": "RuntimeDefault"}});
-    let pod = scene.start(json!({"metadata": {"name": POD}, "spec": {"os": {"name": "linux"}, "restartPolicy": "OnFailure",
+    let pod = context.start(json!({"metadata": {"name": POD}, "spec": {"os": {"name": "linux"}, "restartPolicy": "OnFailure",
         "terminationGracePeriodSeconds": 0, "securityContext": security, "containers": containers}}))?;
     for container in items(&pod["spec"]["containers"]) {
         expect_fields(container, &json!({"resizePolicy": null}))?;
     }
     expect_resources(&pod["spec"]["containers"], sizes)?;
     check_statuses(&pod, sizes)?;
-    check_cgroups(scene, sizes)?;
+    check_cgroups(context, sizes)?;
     Ok(pod)
 }
 
@@ -142,10 +142,10 @@ fn expect_resources(containers: &Value, sizes: &[Size]) -> Result<()> {
     Ok(())
 }
 
-fn check_cgroups(scene: &CaseContext, sizes: &[Size]) -> Result<()> {
+fn check_cgroups(context: &CaseContext, sizes: &[Size]) -> Result<()> {
     for (index, size) in sizes.iter().enumerate() {
         let container = container_name(index);
-        size.expect_cgroup_values(&scene.exec(POD, &container, READ_CGROUPS)?)
+        size.expect_cgroup_values(&context.exec(POD, &container, READ_CGROUPS)?)
             .context(container)?;
     }
     Ok(())
@@ -165,26 +165,26 @@ fn check_statuses(pod: &Value, sizes: &[Size]) -> Result<()> {
     Ok(())
 }
 
-/// Waits for a resize to be applied. Clients consider it complete as soon as its generation is observed and no resize
-/// condition is set, so it must be complete by then, without a restart.
-fn wait_for_resize(scene: &CaseContext, changed: &Value, sizes: &[Size]) -> Result<()> {
+/// Waits for a resize to be applied. Clients consider a resize complete as soon as the pod's generation is observed and
+/// no resize condition is set. The new sizes must therefore be in effect by then, without a container restart.
+fn wait_for_resize(context: &CaseContext, changed: &Value, sizes: &[Size]) -> Result<()> {
     expect_resources(&changed["spec"]["containers"], sizes)?;
-    let mut watch = scene
+    let mut watch = context
         .core("Pod")
         .watch(&format!("?resourceVersion={}", revision(changed)?))?;
     let observed = json!({"status": {"observedGeneration": changed["metadata"]["generation"]}});
     loop {
         let pod = expect_event(&mut watch, "MODIFIED", &observed)?;
-        let has = |type_: &str| condition(&pod, &json!({"type": type_})).is_ok();
+        let has = |type_: &str| expect_condition(&pod, &json!({"type": type_})).is_ok();
         if !has("PodResizePending") && !has("PodResizeInProgress") {
-            condition(&pod, &json!({"type": "Ready", "status": "True"}))?;
+            expect_condition(&pod, &json!({"type": "Ready", "status": "True"}))?;
             check_statuses(&pod, sizes)?;
-            return check_cgroups(scene, sizes);
+            return check_cgroups(context, sizes);
         }
     }
 }
 
-fn resize(scene: &CaseContext, sizes: &[Size]) -> Result<()> {
+fn resize(context: &CaseContext, sizes: &[Size]) -> Result<()> {
     let named = |index| json!({"name": container_name(index)});
     let order: Vec<Value> = (0..sizes.len()).map(named).collect();
     let sized = |(named, size): (&Value, &Size)| {
@@ -192,49 +192,49 @@ fn resize(scene: &CaseContext, sizes: &[Size]) -> Result<()> {
     };
     let containers: Vec<Value> = order.iter().zip(sizes).map(sized).collect();
     let patch = json!({"spec": {"$setElementOrder/containers": order, "containers": containers}});
-    let patched = scene
+    let patched = context
         .core("Pod")
         .patch(&format!("{POD}/resize"), STRATEGIC, &patch)?;
-    wait_for_resize(scene, &patched, sizes)
+    wait_for_resize(context, &patched, sizes)
 }
 
 /// Starts a pod with the first sizes and resizes it through the others.
-fn resize_through(scene: &CaseContext, steps: &[&[Size]]) -> Result<()> {
-    start(scene, steps[0])?;
+fn resize_through(context: &CaseContext, steps: &[&[Size]]) -> Result<()> {
+    start(context, steps[0])?;
     for (number, sizes) in steps.iter().enumerate().skip(1) {
-        resize(scene, sizes).with_context(|| format!("resize {number}"))?;
+        resize(context, sizes).with_context(|| format!("resize {number}"))?;
     }
-    scene.core("Pod").delete(POD)?;
-    scene.core("Pod").wait_for_deletion(POD)
+    context.core("Pod").delete(POD)?;
+    context.core("Pod").wait_for_deletion(POD)
 }
 
-fn guaranteed(scene: &CaseContext, changed: [Amounts; 3]) -> Result<()> {
+fn guaranteed(context: &CaseContext, changed: [Amounts; 3]) -> Result<()> {
     let first = [(20, 35), (22, 37), (24, 39)].map(|it| Size(it, it));
-    resize_through(scene, &[&first, &changed.map(|it| Size(it, it)), &first])
+    resize_through(context, &[&first, &changed.map(|it| Size(it, it)), &first])
 }
 
-fn various(scene: &CaseContext) -> Result<()> {
+fn various(context: &CaseContext) -> Result<()> {
     let first = [(20, 0), (0, 35), (20, 35), (20, 0), (0, 35)].map(|it| Size(it, NONE));
-    let then = [
+    let second = [
         Size((25, 0), (35, 0)),
         Size((0, 30), (0, 50)),
         Size((20, 30), NONE),
         Size((15, 35), NONE),
         Size((20, 40), NONE),
     ];
-    resize_through(scene, &[&first, &then])
+    resize_through(context, &[&first, &second])
 }
 
-/// These sizes map to the same cgroup values, but the status must distinguish them.
-fn equivalents(scene: &CaseContext) -> Result<()> {
+/// Resizes between sizes that map to the same cgroup values. The pod status must still distinguish them.
+fn equivalents(context: &CaseContext) -> Result<()> {
     let first = [Size((2, 0), (10, 0))];
-    resize_through(scene, &[&first, &[Size((1, 0), (5, 0))], &first])
+    resize_through(context, &[&first, &[Size((1, 0), (5, 0))], &first])
 }
 
-fn replaced(scene: &CaseContext) -> Result<()> {
-    let (pods, resize) = (scene.core("Pod"), format!("{POD}/resize"));
+fn replaced(context: &CaseContext) -> Result<()> {
+    let (pods, resize) = (context.core("Pod"), format!("{POD}/resize"));
     expect_fields(
-        &start(scene, &[Size((20, 35), NONE)])?["metadata"],
+        &start(context, &[Size((20, 35), NONE)])?["metadata"],
         &json!({"generation": 1}),
     )?;
     let larger = Size((25, 40), NONE);
@@ -242,10 +242,13 @@ fn replaced(scene: &CaseContext) -> Result<()> {
         pod["spec"]["containers"][0]["resources"] = larger.resources()
     })?;
     expect_fields(&pod["metadata"], &json!({"generation": 2}))?;
-    wait_for_resize(scene, &pod, &[larger])?;
-    until("the resize subresource returns the whole pod", &|| {
-        let (whole, part) = (pods.get(POD)?, pods.dynamic().get(&resize)?);
-        ensure!(whole == part, "pod {whole} differs from subresource {part}");
+    wait_for_resize(context, &pod, &[larger])?;
+    wait_until("the resize subresource returns the whole pod", &|| {
+        let (whole, subresource) = (pods.get(POD)?, pods.dynamic().get(&resize)?);
+        ensure!(
+            whole == subresource,
+            "pod {whole} differs from subresource {subresource}"
+        );
         Ok(())
     })
 }

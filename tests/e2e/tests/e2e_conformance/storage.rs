@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 
 use crate::lifecycles::{label_by_patch, label_by_update, remove, run_lifecycle};
 use crate::objects::{
-    MERGE, Objects, STRATEGIC, condition, expect_fields, items, labelled, name, text, with,
+    MERGE, Objects, STRATEGIC, expect_condition, expect_fields, items, label_query, name, text,
+    with,
 };
 use crate::{Case, CaseContext};
 
@@ -54,46 +55,54 @@ pub const CASES: &[Case] = &[
 
 const STORAGE: &str = "storage.k8s.io/v1";
 
-fn classes(scene: &CaseContext, kind: &str, fields: Value) -> Result<()> {
+fn classes(context: &CaseContext, kind: &str, fields: Value) -> Result<()> {
     let class = |name: &str| {
         with(
             fields.clone(),
             json!({"metadata": {"generateName": format!("{name}-")}}),
         )
     };
-    run_lifecycle(&scene.global(STORAGE, kind), &class, STRATEGIC)
+    run_lifecycle(&context.cluster_scoped(STORAGE, kind), &class, STRATEGIC)
 }
 
 /// Tests CSINode objects whose names match no node.
-fn csi_nodes(scene: &CaseContext) -> Result<()> {
-    let node = |name: &str| json!({"metadata": {"name": format!("{}-{name}", scene.namespace)}, "spec": {}});
-    run_lifecycle(&scene.global(STORAGE, "CSINode"), &node, STRATEGIC)
+fn csi_nodes(context: &CaseContext) -> Result<()> {
+    let node = |name: &str| json!({"metadata": {"name": format!("{}-{name}", context.namespace)}, "spec": {}});
+    run_lifecycle(
+        &context.cluster_scoped(STORAGE, "CSINode"),
+        &node,
+        STRATEGIC,
+    )
 }
 
 /// Returns a VolumeAttachment for a nonexistent volume, with a client-supplied UID.
-fn attachment(scene: &CaseContext, name: &str) -> Value {
-    let name = format!("{}-{name}", scene.namespace);
+fn attachment(context: &CaseContext, name: &str) -> Value {
+    let name = format!("{}-{name}", context.namespace);
     json!({"metadata": {"name": name, "uid": name}, "status": {"attached": false},
         "spec": {"attacher": "absent.example.com", "nodeName": "node-1", "source": {"persistentVolumeName": name}}})
 }
 
-fn attachments(scene: &CaseContext) -> Result<()> {
-    let attachments = scene.global(STORAGE, "VolumeAttachment");
-    run_lifecycle(&attachments, &|name| attachment(scene, name), MERGE)?;
+fn attachments(context: &CaseContext) -> Result<()> {
+    let attachments = context.cluster_scoped(STORAGE, "VolumeAttachment");
+    run_lifecycle(&attachments, &|name| attachment(context, name), MERGE)?;
     for which in ["third", "fourth"] {
-        let created = attachments.create(attachment(scene, which))?;
+        let created = attachments.create(attachment(context, which))?;
         attachments.set(
             name(&created),
-            &json!({"metadata": {"labels": {&scene.namespace: "both"}}}),
+            &json!({"metadata": {"labels": {&context.namespace: "both"}}}),
         )?;
     }
-    attachments.expect_count(&scene.namespace, 2)?;
-    remove(&attachments, &labelled(&scene.namespace), &scene.namespace)
+    attachments.expect_count(&context.namespace, 2)?;
+    remove(
+        &attachments,
+        &label_query(&context.namespace),
+        &context.namespace,
+    )
 }
 
-fn attachment_status(scene: &CaseContext) -> Result<()> {
-    let attachments = scene.global(STORAGE, "VolumeAttachment");
-    let created = attachments.create(attachment(scene, "only"))?;
+fn attachment_status(context: &CaseContext) -> Result<()> {
+    let attachments = context.cluster_scoped(STORAGE, "VolumeAttachment");
+    let created = attachments.create(attachment(context, "only"))?;
     let selector = label_by_patch(&attachments, &created, MERGE)?;
     let status = format!("{}/status", name(&created));
     let attached = |is: bool| json!({"status": {"attached": is}});
@@ -105,67 +114,73 @@ fn attachment_status(scene: &CaseContext) -> Result<()> {
 }
 
 /// Creates a matching claim and volume, and returns them in deletion order.
-fn pair<'a>(scene: &'a CaseContext) -> Result<[(Objects<'a>, Value); 2]> {
+fn pair<'a>(context: &'a CaseContext) -> Result<[(Objects<'a>, Value); 2]> {
     let (volumes, claims) = (
-        scene.global("v1", "PersistentVolume"),
-        scene.core("PersistentVolumeClaim"),
+        context.cluster_scoped("v1", "PersistentVolume"),
+        context.core("PersistentVolumeClaim"),
     );
-    let metadata = json!({"generateName": format!("{}-", scene.namespace), "labels": {&scene.namespace: "its"}});
-    let both = json!({"metadata": metadata, "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": scene.namespace}});
+    let metadata = json!({"generateName": format!("{}-", context.namespace), "labels": {&context.namespace: "its"}});
+    let both = json!({"metadata": metadata, "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": context.namespace}});
     let volume = volumes.create(with(
         both.clone(),
         json!({
         "metadata": {"annotations": {"pv.beta.kubernetes.io/gid": "777"}},
         "spec": {"capacity": {"storage": "2Gi"}, "persistentVolumeReclaimPolicy": "Retain",
-            "csi": {"driver": "absent-driver", "volumeHandle": scene.namespace}}}),
+            "csi": {"driver": "absent-driver", "volumeHandle": context.namespace}}}),
     ))?;
     let claim = claims.create(with(
         both,
         json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}}),
     ))?;
-    volumes.expect_count(&scene.namespace, 1)?;
+    volumes.expect_count(&context.namespace, 1)?;
     claims.expect_count("", 1)?;
     Ok([(claims, claim), (volumes, volume)])
 }
 
-fn volumes_and_claims(scene: &CaseContext) -> Result<()> {
-    for (objects, created) in pair(scene)? {
+fn volumes_and_claims(context: &CaseContext) -> Result<()> {
+    for (objects, created) in pair(context)? {
         remove(
             &objects,
             name(&created),
             &label_by_patch(&objects, &created, STRATEGIC)?,
         )?;
     }
-    for (objects, created) in pair(scene)? {
+    for (objects, created) in pair(context)? {
         let selector = label_by_update(&objects, &created)?;
-        remove(&objects, &labelled(&selector), &selector)?;
+        remove(&objects, &label_query(&selector), &selector)?;
     }
     Ok(())
 }
 
-fn volume_and_claim_status(scene: &CaseContext) -> Result<()> {
-    let [(claims, claim), (volumes, volume)] = pair(scene)?;
-    let [of_claim, of_volume] = [&claim, &volume].map(|it| format!("{}/status", name(it)));
-    for (objects, status) in [(&claims, &of_claim), (&volumes, &of_volume)] {
+fn volume_and_claim_status(context: &CaseContext) -> Result<()> {
+    let [(claims, claim), (volumes, volume)] = pair(context)?;
+    let [claim_status_path, volume_status_path] =
+        [&claim, &volume].map(|it| format!("{}/status", name(it)));
+    for (objects, status) in [
+        (&claims, &claim_status_path),
+        (&volumes, &volume_status_path),
+    ] {
         let read = objects.dynamic().get(status)?;
         ensure!(
             ["Pending", "Available", "Bound"].contains(&text(&read["status"]["phase"])),
             "{read}"
         );
     }
-    let own = |type_: &str| json!({"type": type_, "status": "True", "reason": "Said so", "message": "by a client"});
+    let custom_condition = |type_: &str| json!({"type": type_, "status": "True", "reason": "Said so", "message": "by a client"});
     claims.patch_and_verify(
         &claim,
         "/status",
         MERGE,
-        &json!({"status": {"conditions": [own("Patched")]}}),
+        &json!({"status": {"conditions": [custom_condition("Patched")]}}),
     )?;
     let with_message = |message: &str| json!({"status": {"reason": "Said so", "message": message}});
     volumes.patch_and_verify(&volume, "/status", MERGE, &with_message("patched"))?;
-    let updated = claims.update(&of_claim, &|claim| {
+    let updated = claims.update(&claim_status_path, &|claim| {
         let conditions = &mut claim["status"]["conditions"];
-        *conditions = json!([items(conditions), &[own("Updated")]].concat());
+        *conditions = json!([items(conditions), &[custom_condition("Updated")]].concat());
     })?;
-    condition(&updated, &own("Updated"))?;
-    volumes.set(&of_volume, &with_message("updated")).map(drop)
+    expect_condition(&updated, &custom_condition("Updated"))?;
+    volumes
+        .set(&volume_status_path, &with_message("updated"))
+        .map(drop)
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::network::{of_service, service, slices};
-use crate::objects::{expect_fields, items, text, until, with};
+use crate::network::{service, service_selector, slices};
+use crate::objects::{expect_fields, items, text, wait_until, with};
 use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
@@ -47,33 +47,39 @@ pub const CASES: &[Case] = &[
     ),
 ];
 
-/// Number of consecutive responses from one of three pods that rules out chance.
+/// Number of requests in a session affinity check. If they all reach the same one of three pods, that is very unlikely
+/// to be chance.
 const CONSECUTIVE_REQUESTS: usize = 16;
-/// Time after which a datagram counts as lost. A false loss is corrected by the next poll.
+/// Time after which a datagram counts as lost. If it was only late, the next poll corrects the result.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns a pod that serves its name and the port number over HTTP on each port.
-fn server(scene: &CaseContext, name: &str, ports: &[u16]) -> Value {
+fn server(context: &CaseContext, name: &str, ports: &[u16]) -> Value {
     let serve = |port| {
         format!(
             "busybox mkdir /tmp/{port}; echo $(hostname):{port} > /tmp/{port}/index.html; httpd -p {port} -h /tmp/{port}; "
         )
     };
     let script = ports.iter().map(serve).collect::<String>() + crate::context::IDLE;
-    scene.pod(name, json!({"command": ["/bin/sh", "-c", script]}))
+    context.pod(name, json!({"command": ["/bin/sh", "-c", script]}))
 }
 
 /// Returns the response that the pod `client` gets from a Service port.
-fn fetch(scene: &CaseContext, service: &Value, port: u16) -> Result<String> {
+fn fetch(context: &CaseContext, service: &Value, port: u16) -> Result<String> {
     let address = text(&service["spec"]["clusterIP"]);
     let script = format!("echo -e 'GET / HTTP/1.0\\r\\n\\r' | nc -w 2 {address} {port}");
-    let response = scene.exec("client", "main", &script)?;
+    let response = context.exec("client", "main", &script)?;
     Ok(response.lines().last().unwrap_or_default().to_owned())
 }
 
-fn expect_response(scene: &CaseContext, service: &Value, port: u16, expected: &str) -> Result<()> {
-    until(&format!("port {port} routes to {expected}"), &|| {
-        let response = fetch(scene, service, port)?;
+fn expect_response(
+    context: &CaseContext,
+    service: &Value,
+    port: u16,
+    expected: &str,
+) -> Result<()> {
+    wait_until(&format!("port {port} routes to {expected}"), &|| {
+        let response = fetch(context, service, port)?;
         ensure!(response == expected, "{response}");
         Ok(())
     })
@@ -81,27 +87,27 @@ fn expect_response(scene: &CaseContext, service: &Value, port: u16, expected: &s
 
 /// Checks that Service ports 80 and 81 route to these pods and ports, each through its own manually created
 /// EndpointSlice.
-fn manual_slices(scene: &CaseContext, targets: [(&str, u16); 2]) -> Result<()> {
+fn manual_slices(context: &CaseContext, targets: [(&str, u16); 2]) -> Result<()> {
     let ports = [("first", 80), ("second", 81)];
     let spec = json!({"ports": ports.map(|(name, port)| json!({"name": name, "port": port, "protocol": "TCP"}))});
-    let service = service(scene, "by-hand", spec)?;
+    let service = service(context, "by-hand", spec)?;
     for pod in BTreeSet::from(targets.map(|(pod, _)| pod)) {
-        scene
+        context
             .core("Pod")
-            .create(server(scene, pod, &[8090, 9090]))?;
+            .create(server(context, pod, &[8090, 9090]))?;
     }
-    scene.start(scene.pod("client", json!({})))?;
+    context.start(context.pod("client", json!({})))?;
     let labels = json!({"kubernetes.io/service-name": "by-hand", "endpointslice.kubernetes.io/managed-by": "a-person"});
     for ((name, port), (pod, target)) in ports.into_iter().zip(targets) {
-        let endpoint = json!({"addresses": [scene.ready(pod)?["status"]["podIP"]], "conditions": {"ready": true}});
-        slices(scene).create(
+        let endpoint = json!({"addresses": [context.ready(pod)?["status"]["podIP"]], "conditions": {"ready": true}});
+        slices(context).create(
             json!({"metadata": {"generateName": "part", "labels": labels}, "addressType": "IPv4",
             "endpoints": [endpoint], "ports": [{"name": name, "port": target, "protocol": "TCP"}]}),
         )?;
-        expect_response(scene, &service, port, &format!("{pod}:{target}"))?;
+        expect_response(context, &service, port, &format!("{pod}:{target}"))?;
     }
     expect_response(
-        scene,
+        context,
         &service,
         80,
         &format!("{}:{}", targets[0].0, targets[0].1),
@@ -115,13 +121,15 @@ fn socket_in(pod: &Value, port: u16) -> Result<UdpSocket> {
         .split_once("://")
         .context("pod status has no container ID")?
         .1;
-    let is_its = |process: &std::path::PathBuf| {
+    let is_container_process = |process: &std::path::PathBuf| {
         let read = |file: &str| std::fs::read_to_string(process.join(file)).unwrap_or_default();
         read("cgroup").contains(id) && read("comm") == "sleep\n"
     };
-    let process = until("the container process exists", &|| {
+    let process = wait_until("the container process exists", &|| {
         let mut processes = std::fs::read_dir("/proc")?.flatten().map(|it| it.path());
-        processes.find(is_its).context("process not found")
+        processes
+            .find(is_container_process)
+            .context("process not found")
     })?;
     let socket = trireme_network::run_in(&process.join("ns/net"), || {
         UdpSocket::bind(("0.0.0.0", port))
@@ -130,21 +138,23 @@ fn socket_in(pod: &Value, port: u16) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-fn both_protocols(scene: &CaseContext) -> Result<()> {
+fn both_protocols(context: &CaseContext) -> Result<()> {
     let [tcp, udp] = ["TCP", "UDP"]
         .map(|it| json!({"name": it.to_lowercase(), "port": 80, "targetPort": 80, "protocol": it}));
     let service = service(
-        scene,
+        context,
         "both",
         json!({"selector": {"serves": "both"}, "ports": [tcp, udp]}),
     )?;
-    scene.core("Pod").create(scene.pod("client", json!({})))?;
-    let pod = scene.start(with(
-        server(scene, "one", &[80]),
+    context
+        .core("Pod")
+        .create(context.pod("client", json!({})))?;
+    let pod = context.start(with(
+        server(context, "one", &[80]),
         json!({"metadata": {"labels": {"serves": "both"}}}),
     ))?;
-    expect_endpoints(scene, "both", &["tcp TCP one:80", "udp UDP one:80"])?;
-    let (listener, client) = (socket_in(&pod, 80)?, scene.ready("client")?);
+    expect_endpoints(context, "both", &["tcp TCP one:80", "udp UDP one:80"])?;
+    let (listener, client) = (socket_in(&pod, 80)?, context.ready("client")?);
     // Use a new source port each time, as a new client process would.
     let datagram = || -> Result<bool> {
         let socket = socket_in(&client, 0)?;
@@ -158,13 +168,13 @@ fn both_protocols(scene: &CaseContext) -> Result<()> {
         Ok(false)
     };
     for ports in [json!([tcp, udp]), json!([tcp]), json!([udp])] {
-        scene
+        context
             .core("Service")
             .set("both", &json!({"spec": {"ports": ports}}))?;
         let expected = [&tcp, &udp].map(|port| items(&ports).contains(port));
-        until(&format!("only {ports} are served"), &|| {
+        wait_until(&format!("only {ports} are served"), &|| {
             let found = [
-                fetch(scene, &service, 80).is_ok_and(|it| it == "one:80"),
+                fetch(context, &service, 80).is_ok_and(|it| it == "one:80"),
                 datagram()?,
             ];
             ensure!(found == expected, "TCP and UDP reachability: {found:?}");
@@ -176,15 +186,15 @@ fn both_protocols(scene: &CaseContext) -> Result<()> {
 
 /// Waits until a Service's EndpointSlices contain exactly these entries. Each is the port name, the protocol and
 /// `pod:port`.
-fn expect_endpoints(scene: &CaseContext, service: &str, expected: &[&str]) -> Result<()> {
-    until(&format!("{service} routes to {expected:?}"), &|| {
-        let slices = slices(scene).list(&of_service(service))?;
+fn expect_endpoints(context: &CaseContext, service: &str, expected: &[&str]) -> Result<()> {
+    wait_until(&format!("{service} routes to {expected:?}"), &|| {
+        let slices = slices(context).list(&service_selector(service))?;
         let mut found = Vec::new();
         for slice in &slices {
             for endpoint in items(&slice["endpoints"]) {
                 let pod = text(&endpoint["targetRef"]["name"]);
                 ensure!(!items(&slice["ports"]).is_empty(), "{pod} has no port");
-                let way = |port: &Value| {
+                let entry = |port: &Value| {
                     format!(
                         "{} {} {pod}:{}",
                         text(&port["name"]),
@@ -192,7 +202,7 @@ fn expect_endpoints(scene: &CaseContext, service: &str, expected: &[&str]) -> Re
                         port["port"]
                     )
                 };
-                found.extend(items(&slice["ports"]).iter().map(way));
+                found.extend(items(&slice["ports"]).iter().map(entry));
             }
         }
         found.sort();
@@ -208,39 +218,39 @@ fn expect_endpoints(scene: &CaseContext, service: &str, expected: &[&str]) -> Re
 /// Adds two pods one at a time and removes them in the same order. Each tuple has the pod name, port name, container
 /// port, Service port and the entry for [`expect_endpoints`].
 fn add_and_remove_pods(
-    scene: &CaseContext,
+    context: &CaseContext,
     ports: Value,
     pods: [(&str, &str, u16, u16, &str); 2],
 ) -> Result<()> {
     let service = service(
-        scene,
+        context,
         "changing",
         json!({"selector": {"serves": "it"}, "ports": ports}),
     )?;
-    expect_endpoints(scene, "changing", &[])?;
-    scene.start(scene.pod("client", json!({})))?;
+    expect_endpoints(context, "changing", &[])?;
+    context.start(context.pod("client", json!({})))?;
     let lines = pods.map(|pod| pod.4);
     for (count, (name, port_name, port, outside, _)) in pods.into_iter().enumerate() {
         let mut pod = with(
-            server(scene, name, &[port]),
+            server(context, name, &[port]),
             json!({"metadata": {"labels": {"serves": "it"}}}),
         );
         pod["spec"]["containers"][0]["ports"] = json!([{"name": port_name, "containerPort": port}]);
-        scene.core("Pod").create(pod)?;
-        expect_endpoints(scene, "changing", &lines[..=count])?;
-        expect_response(scene, &service, outside, &format!("{name}:{port}"))?;
+        context.core("Pod").create(pod)?;
+        expect_endpoints(context, "changing", &lines[..=count])?;
+        expect_response(context, &service, outside, &format!("{name}:{port}"))?;
     }
     let [(first, ..), (second, _, port, outside, _)] = pods;
-    scene.core("Pod").delete(first)?;
-    expect_endpoints(scene, "changing", &lines[1..])?;
-    expect_response(scene, &service, outside, &format!("{second}:{port}"))?;
-    scene.core("Pod").delete(second)?;
-    expect_endpoints(scene, "changing", &[])
+    context.core("Pod").delete(first)?;
+    expect_endpoints(context, "changing", &lines[1..])?;
+    expect_response(context, &service, outside, &format!("{second}:{port}"))?;
+    context.core("Pod").delete(second)?;
+    expect_endpoints(context, "changing", &[])
 }
 
-fn one_port(scene: &CaseContext) -> Result<()> {
+fn one_port(context: &CaseContext) -> Result<()> {
     add_and_remove_pods(
-        scene,
+        context,
         json!([{"port": 80}]),
         [
             ("one", "web", 80, 80, " TCP one:80"),
@@ -250,10 +260,10 @@ fn one_port(scene: &CaseContext) -> Result<()> {
 }
 
 /// Tests named target ports, where each pod has only one of them.
-fn named_ports(scene: &CaseContext) -> Result<()> {
+fn named_ports(context: &CaseContext) -> Result<()> {
     let ports = json!([{"name": "a", "port": 80, "targetPort": "left"}, {"name": "b", "port": 81, "targetPort": "right"}]);
     add_and_remove_pods(
-        scene,
+        context,
         ports,
         [
             ("one", "left", 100, 80, "a TCP one:100"),
@@ -263,15 +273,15 @@ fn named_ports(scene: &CaseContext) -> Result<()> {
 }
 
 /// Applies each session affinity setting to a Service in front of three replicas, and checks its effect.
-fn affinity(scene: &CaseContext, type_: &str, settings: &[&str]) -> Result<()> {
+fn affinity(context: &CaseContext, type_: &str, settings: &[&str]) -> Result<()> {
     let labels = json!({"serves": "it"});
     let spec = json!({"type": type_, "sessionAffinity": "ClientIP", "selector": labels, "ports": [{"port": 80}]});
-    let spec = service(scene, "sticky", spec)?["spec"].take();
+    let spec = service(context, "sticky", spec)?["spec"].take();
     let template =
-        json!({"metadata": {"labels": labels}, "spec": server(scene, "any", &[80])["spec"]});
-    let deployments = scene.local("apps/v1", "Deployment");
+        json!({"metadata": {"labels": labels}, "spec": server(context, "any", &[80])["spec"]});
+    let deployments = context.namespaced("apps/v1", "Deployment");
     deployments.create(json!({"metadata": {"name": "three"}, "spec": {"replicas": 3, "selector": {"matchLabels": labels}, "template": template}}))?;
-    let client = scene.start(scene.pod("client", json!({})))?;
+    let client = context.start(context.pod("client", json!({})))?;
     deployments.wait_for("three", &|it| {
         expect_fields(&it["status"], &json!({"availableReplicas": 3}))
     })?;
@@ -288,12 +298,12 @@ fn affinity(scene: &CaseContext, type_: &str, settings: &[&str]) -> Result<()> {
         "x ".repeat(CONSECUTIVE_REQUESTS)
     );
     for setting in settings {
-        scene.core("Service").update("sticky", &|it| {
+        context.core("Service").update("sticky", &|it| {
             it["spec"]["sessionAffinity"] = (*setting).into();
             it["spec"]["sessionAffinityConfig"].take();
         })?;
-        until(&format!("the affinity is {setting}"), &|| {
-            let responses = scene.exec("client", "main", &script)?;
+        wait_until(&format!("the affinity is {setting}"), &|| {
+            let responses = context.exec("client", "main", &script)?;
             let pods: BTreeSet<&str> = responses.lines().collect();
             ensure!(
                 (pods.len() == 1) == (*setting == "ClientIP"),

@@ -12,7 +12,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use rustls_pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 
-use crate::objects::{expect_error, expect_fields, text, until, with};
+use crate::objects::{expect_error, expect_fields, text, wait_until, with};
 use crate::policies::ADMISSION;
 use crate::{Case, CaseContext, TIMEOUT};
 
@@ -51,13 +51,13 @@ pub struct Webhook {
 
 impl Webhook {
     /// Starts a server that passes each review's request to `respond`. It runs until the test process exits.
-    pub fn start(scene: &CaseContext, respond: fn(&Value) -> Value) -> Result<Webhook> {
-        let address = &scene.cluster.state()?["gateway"];
+    pub fn start(context: &CaseContext, respond: fn(&Value) -> Value) -> Result<Webhook> {
+        let address = &context.cluster.state()?["gateway"];
         let listener = TcpListener::bind((text(address), 0))?;
         let port = listener.local_addr()?.port();
         let key = KeyPair::generate()?;
-        let certificate =
-            CertificateParams::new([format!("hook.{}.svc", scene.namespace)])?.self_signed(&key)?;
+        let certificate = CertificateParams::new([format!("hook.{}.svc", context.namespace)])?
+            .self_signed(&key)?;
         let private = PrivateKeyDer::try_from(key.serialize_der()).map_err(anyhow::Error::msg)?;
         let config =
             ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -75,21 +75,21 @@ impl Webhook {
                 });
             }
         });
-        scene.core("Service").create(json!({"metadata": {"name": "hook"}, "spec": {"ports": [{"name": "https", "port": 8443}]}}))?;
-        scene.local("discovery.k8s.io/v1", "EndpointSlice").create(json!({
+        context.core("Service").create(json!({"metadata": {"name": "hook"}, "spec": {"ports": [{"name": "https", "port": 8443}]}}))?;
+        context.namespaced("discovery.k8s.io/v1", "EndpointSlice").create(json!({
             "metadata": {"name": "hook", "labels": {"kubernetes.io/service-name": "hook"}}, "addressType": "IPv4",
             "endpoints": [{"addresses": [address]}], "ports": [{"name": "https", "port": port}]}))?;
         Ok(Webhook {
             client: with(
-                client(scene),
+                client(context),
                 json!({"caBundle": STANDARD.encode(certificate.pem())}),
             ),
         })
     }
 }
 
-fn client(scene: &CaseContext) -> Value {
-    json!({"service": {"namespace": scene.namespace, "name": "hook", "path": "/review", "port": 8443}})
+fn client(context: &CaseContext) -> Value {
+    json!({"service": {"namespace": context.namespace, "name": "hook", "path": "/review", "port": 8443}})
 }
 
 fn handle_review(
@@ -133,38 +133,37 @@ fn handle_review(
 }
 
 /// Returns a webhook configuration that matches ConfigMap creation in the case's namespace.
-fn configuration(scene: &CaseContext, client: &Value, conditions: &Value) -> Value {
+fn configuration(context: &CaseContext, client: &Value, conditions: &Value) -> Value {
     let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]});
-    json!({"metadata": {"name": scene.namespace}, "webhooks": [{"name": "maps.example.com", "rules": [rule], "clientConfig": client,
-        "sideEffects": "None", "admissionReviewVersions": ["v1", "v1beta1"], "namespaceSelector": scene.selector(), "matchConditions": conditions}]})
+    json!({"metadata": {"name": context.namespace}, "webhooks": [{"name": "maps.example.com", "rules": [rule], "clientConfig": client,
+        "sideEffects": "None", "admissionReviewVersions": ["v1", "v1beta1"], "namespaceSelector": context.selector(), "matchConditions": conditions}]})
 }
 
-fn create_and_update(scene: &CaseContext, kind: &str) -> Result<()> {
-    let configurations = scene.global(ADMISSION, kind);
+fn create_and_update(context: &CaseContext, kind: &str) -> Result<()> {
+    let configurations = context.cluster_scoped(ADMISSION, kind);
     let [one, two] = ["north", "south"].map(
         |it| json!({"name": it, "expression": format!("object.metadata.namespace == '{it}'")}),
     );
     let has = |conditions: Value| {
         expect_fields(
-            &configurations.get(&scene.namespace)?,
+            &configurations.get(&context.namespace)?,
             &json!({"webhooks": [{"matchConditions": conditions}]}),
         )
     };
-    configurations.create(configuration(scene, &client(scene), &json!([one])))?;
+    configurations.create(configuration(context, &client(context), &json!([one])))?;
     has(json!([one]))?;
-    configurations.update(&scene.namespace, &|it| {
+    configurations.update(&context.namespace, &|it| {
         it["webhooks"][0]["matchConditions"] = json!([one, two])
     })?;
     has(json!([one, two]))?;
-    configurations.delete(&scene.namespace).map(drop)
+    configurations.delete(&context.namespace).map(drop)
 }
 
-fn invalid_conditions(scene: &CaseContext, kind: &str) -> Result<()> {
+fn invalid_conditions(context: &CaseContext, kind: &str) -> Result<()> {
     let conditions = json!([{"name": "nonsense", "expression": "... [] no expression"}]);
-    let outcome =
-        scene
-            .global(ADMISSION, kind)
-            .create(configuration(scene, &client(scene), &conditions));
+    let outcome = context
+        .cluster_scoped(ADMISSION, kind)
+        .create(configuration(context, &client(context), &conditions));
     let status = expect_error(outcome, 422, "Invalid")?;
     ensure!(
         text(&status["message"]).contains("compilation failed"),
@@ -173,25 +172,25 @@ fn invalid_conditions(scene: &CaseContext, kind: &str) -> Result<()> {
     Ok(())
 }
 
-fn skipped(scene: &CaseContext) -> Result<()> {
-    let webhook = Webhook::start(scene, |_| {
+fn skipped(context: &CaseContext) -> Result<()> {
+    let webhook = Webhook::start(context, |_| {
         let steps = json!([{"op": "add", "path": "/data/added", "value": "yes"}]);
         json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(steps.to_string())})
     })?;
     let conditions =
         json!([{"name": "skip-me", "expression": "object.metadata.name != 'skip-me'"}]);
-    let configurations = scene.global(ADMISSION, MUTATING);
-    configurations.create(configuration(scene, &webhook.client, &conditions))?;
+    let configurations = context.cluster_scoped(ADMISSION, MUTATING);
+    configurations.create(configuration(context, &webhook.client, &conditions))?;
     let data_of = |name: &str| -> Result<Value> {
-        let maps = scene.core("ConfigMap");
+        let maps = context.core("ConfigMap");
         let mut created =
             maps.create(json!({"metadata": {"name": name}, "data": {"own": "yes"}}))?;
         maps.delete(name)?;
         Ok(created["data"].take())
     };
-    until("the webhook is called", &|| {
+    wait_until("the webhook is called", &|| {
         expect_fields(&data_of("other")?, &json!({"own": "yes", "added": "yes"}))
     })?;
     expect_fields(&data_of("skip-me")?, &json!({"own": "yes", "added": null}))?;
-    configurations.delete(&scene.namespace).map(drop)
+    configurations.delete(&context.namespace).map(drop)
 }

@@ -24,7 +24,7 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(1);
 
 type Stream = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
-pub struct Wire {
+pub struct ApiConnection {
     address: SocketAddr,
     config: Arc<ClientConfig>,
     /// The idle connection and the time of its last request.
@@ -56,8 +56,8 @@ pub struct StreamingResponse {
     remaining: usize,
 }
 
-impl Wire {
-    pub fn new(rest: &Rest) -> Result<Wire> {
+impl ApiConnection {
+    pub fn new(rest: &Rest) -> Result<ApiConnection> {
         let Credential::Certificate { certificate, key } = &rest.credential else {
             bail!("the kubeconfig has no certificate");
         };
@@ -69,7 +69,7 @@ impl Wire {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(key)?)?;
-        Ok(Wire {
+        Ok(ApiConnection {
             address: rest.server.trim_start_matches("https://").parse()?,
             config: Arc::new(config),
             idle: Mutex::default(),
@@ -86,7 +86,7 @@ impl Wire {
 
     /// Sends a request and reads the response headers. `line` is the method and path, and `headers` are complete lines.
     /// A status of 300 or above is an error.
-    fn begin(
+    fn send_request(
         &self,
         mut stream: Stream,
         line: &str,
@@ -147,15 +147,15 @@ impl Wire {
         }
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let stream = match idle.take() {
-            Some((stream, used)) if used.elapsed() < MAX_IDLE_TIME => stream,
+            Some((stream, last_used)) if last_used.elapsed() < MAX_IDLE_TIME => stream,
             _ => self.connect()?,
         };
-        let used = Instant::now();
-        let response = self.begin(stream, line, &headers, &bytes);
+        let last_used = Instant::now();
+        let response = self.send_request(stream, line, &headers, &bytes);
         let mut response = response.with_context(|| line.to_owned())?;
         bytes.clear();
         response.read_to_end(&mut bytes)?;
-        *idle = Some((response.stream, used));
+        *idle = Some((response.stream, last_used));
         Ok((response.media_type, bytes))
     }
 
@@ -167,7 +167,7 @@ impl Wire {
     /// Opens a streaming response on a dedicated connection.
     pub fn open_stream(&self, path: &str, accept: &str) -> Result<StreamingResponse> {
         let (line, headers) = (format!("GET {path}"), format!("accept: {accept}\r\n"));
-        self.begin(self.connect()?, &line, &headers, &[])
+        self.send_request(self.connect()?, &line, &headers, &[])
             .context(line)
     }
 
@@ -176,14 +176,14 @@ impl Wire {
     pub fn exec(&self, path: &str) -> Result<String> {
         let headers = "connection: Upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
             sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\nsec-websocket-protocol: v5.channel.k8s.io\r\n";
-        let response = self.begin(self.connect()?, &format!("GET {path}"), headers, &[])?;
+        let response = self.send_request(self.connect()?, &format!("GET {path}"), headers, &[])?;
         ensure!(
             response.code == 101,
             "exec returned status {}",
             response.code
         );
         let mut stream = response.stream;
-        let mut written = Vec::new();
+        let mut output = Vec::new();
         loop {
             let [operation, length] = read_array(&mut stream)?;
             let length = match length {
@@ -195,12 +195,12 @@ impl Wire {
             stream.read_exact(&mut frame)?;
             // The first byte of a binary frame is the channel: 1 for stdout, 2 for stderr, 3 for the exit status.
             match (operation & 0x0f, frame.split_first()) {
-                (2, Some((1 | 2, bytes))) => written.extend_from_slice(bytes),
+                (2, Some((1 | 2, bytes))) => output.extend_from_slice(bytes),
                 (2, Some((3, status))) if !status.is_empty() => {
                     let status: Value = serde_json::from_slice(status)?;
-                    let written = String::from_utf8(written)?;
-                    ensure!(status["status"] == "Success", "{written}{status}");
-                    return Ok(written);
+                    let output = String::from_utf8(output)?;
+                    ensure!(status["status"] == "Success", "{output}{status}");
+                    return Ok(output);
                 }
                 (8, _) => bail!("exec closed without an exit status"),
                 _ => {}

@@ -36,14 +36,17 @@ impl Fixture {
         eventually("the VolumeSnapshot API is served", TIMEOUT, || {
             self.kubectl.apply(SNAPSHOT)
         })?;
-        let home = self.home(node)?;
-        let (original, early) = (home.join("volumes").join(volume), home.join("early"));
+        let driver_dir = self.driver_dir(node)?;
+        let (original, early) = (
+            driver_dir.join("volumes").join(volume),
+            driver_dir.join("early"),
+        );
         std::fs::create_dir_all(&early)?;
         std::fs::copy(original.join("names"), early.join("names"))?;
         let ready = json!({"status": {"readyToUse": true}}).to_string();
-        let how = ["--subresource=status", "--type=merge", "-p", &ready];
+        let flags = ["--subresource=status", "--type=merge", "-p", &ready];
         let what = ["patch", "volumesnapshot", "early"];
-        self.kubectl.ok(&[&what[..], &how].concat())?;
+        self.kubectl.ok(&[&what[..], &flags].concat())?;
 
         let snapshot = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot",
             "name": "early"});
@@ -70,7 +73,7 @@ impl Fixture {
         let made = self.kubectl.json(&["get", "pvc", name])?;
         ensure!(made["spec"]["dataSourceRef"] == *source, "{made}");
         let volume = self.provision(name)?;
-        let own = self.home(node)?.join("volumes").join(&volume);
+        let own = self.driver_dir(node)?.join("volumes").join(&volume);
         std::fs::create_dir_all(&own)?;
         std::fs::copy(content.join("names"), own.join("names"))?;
         let mounted = json!({"persistentVolumeClaim": {"claimName": name}});
@@ -83,6 +86,6 @@ impl Fixture {
             names.starts_with("first\n"),
             "{name} has unexpected initial content: {names:?}"
         );
-        self.clear(name, name, &volume)
+        self.delete_pod_and_volume(name, name, &volume)
     }
 }

@@ -276,8 +276,8 @@ fn check_deletion(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok(&["delete", "volumesnapshot", "early"])?;
     kubectl.ok(&["delete", "pvc", "restored", "cloned", "raw", "csi-pvc"])?;
     eventually("the driver removed the volumes", SIDECAR_TIMEOUT, || {
-        let left = kubectl.ok(&["get", "pv,volumeattachments", "-o", "name"])?;
-        ensure!(left.is_empty(), "{left}");
+        let remaining = kubectl.ok(&["get", "pv,volumeattachments", "-o", "name"])?;
+        ensure!(remaining.is_empty(), "{remaining}");
         Ok(())
     })?;
     Ok(())

@@ -76,7 +76,7 @@ fn drivers_mount_volumes_for_pods() -> Result<()> {
     let kubectl = cluster.kubectl(KUBECTL)?;
     let fixture = Fixture { cluster, kubectl };
     fixture
-        .all()
+        .check_all()
         .with_context(|| format!("{}\n{}", fixture.events(), fixture.cluster.logs()))?;
     fixture.cluster.down()
 }
@@ -92,25 +92,25 @@ pub fn build(cluster: &Cluster, name: &str, program: &Path) -> Result<()> {
         "" => String::new(),
         path => format!("ENV LD_LIBRARY_PATH={path}\n"),
     };
-    let recipe = format!(
+    let dockerfile = format!(
         "FROM scratch\nADD layer.tar /\nCOPY busybox /bin/\n\
          RUN [\"/bin/busybox\", \"--install\", \"-s\", \"/bin\"]\n{libraries}ENTRYPOINT [\"/program\"]\n"
     );
-    std::fs::write(folder.join("Dockerfile"), recipe)?;
+    std::fs::write(folder.join("Dockerfile"), dockerfile)?;
     let output = Command::new(trireme()?)
         .args(["image", "--data"])
         .arg(cluster.data())
         .args(["build", "-t", name])
         .arg(&folder)
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "failed to build {name}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "failed to build {name}: {stderr}");
     std::fs::remove_dir_all(&folder)?;
     Ok(())
 }
 
 impl Fixture {
-    fn all(&self) -> Result<()> {
+    fn check_all(&self) -> Result<()> {
         eventually("the default ServiceAccount exists", TIMEOUT, || {
             self.kubectl.ok(&["get", "serviceaccount", "default"])
         })?;
@@ -134,19 +134,19 @@ impl Fixture {
     }
 
     /// Waits until each CSINode lists this number of drivers.
-    fn wait_for_drivers(&self, wanted: &str) -> Result<()> {
+    fn wait_for_drivers(&self, expected: &str) -> Result<()> {
         eventually("the CSINodes list the expected drivers", TIMEOUT, || {
             let nodes = self.kubectl.ok(&["get", "csinodes", "--no-headers"])?;
             let counts = nodes.lines().map(|line| line.split_whitespace().nth(1));
             let counts: Vec<&str> = counts.flatten().collect();
-            ensure!(counts == [wanted; 2], "{nodes}");
+            ensure!(counts == [expected; 2], "{nodes}");
             Ok(())
         })?;
         Ok(())
     }
 
     /// Returns the driver's directory on a node.
-    fn home(&self, node: &str) -> Result<PathBuf> {
+    fn driver_dir(&self, node: &str) -> Result<PathBuf> {
         let machine = self.cluster.machine(node)?;
         let data = machine["data"]
             .as_str()
@@ -155,7 +155,7 @@ impl Fixture {
     }
 
     fn calls(&self, node: &str, call: &str) -> Result<usize> {
-        let calls = std::fs::read_to_string(self.home(node)?.join("calls"))?;
+        let calls = std::fs::read_to_string(self.driver_dir(node)?.join("calls"))?;
         Ok(calls.lines().filter(|line| line.starts_with(call)).count())
     }
 
@@ -236,20 +236,21 @@ impl Fixture {
         let ((name, node), _) = eventually("a VolumeAttachment is created", TIMEOUT, || {
             let all = self.kubectl.json(&["get", "volumeattachments"])?;
             let mut all = all["items"].as_array().into_iter().flatten();
-            let wanted = all.find(|it| it["spec"]["source"]["persistentVolumeName"] == volume);
-            let wanted = wanted.context("no VolumeAttachment for the volume")?;
+            let expected = all.find(|it| it["spec"]["source"]["persistentVolumeName"] == volume);
+            let expected = expected.context("no VolumeAttachment for the volume")?;
             let text = |value: &Value| value.as_str().map(str::to_owned);
-            let name = text(&wanted["metadata"]["name"]).context("VolumeAttachment has no name")?;
+            let name =
+                text(&expected["metadata"]["name"]).context("VolumeAttachment has no name")?;
             Ok((
                 name,
-                text(&wanted["spec"]["nodeName"]).context("VolumeAttachment has no node")?,
+                text(&expected["spec"]["nodeName"]).context("VolumeAttachment has no node")?,
             ))
         })?;
         let attached =
             json!({"status": {"attached": true, "attachmentMetadata": {"device": "sdb"}}});
         let arguments = ["patch", "volumeattachment", &name, "--subresource=status"];
-        let how = ["--type=merge", "-p", &attached.to_string()];
-        self.kubectl.ok(&[&arguments[..], &how].concat())?;
+        let flags = ["--type=merge", "-p", &attached.to_string()];
+        self.kubectl.ok(&[&arguments[..], &flags].concat())?;
         Ok(node)
     }
 
@@ -261,16 +262,16 @@ impl Fixture {
         )?;
         self.wait_for_description("pvc", "data", "external provisioner 'folders.example'")?;
         let volume = self.provision("data")?;
-        self.pod("first", None, &claimed())?;
+        self.pod("first", None, &claim_volume_source())?;
         let node = self.attach(&volume)?;
         self.wait_for_write("first")?;
         let names = self
-            .home(&node)?
+            .driver_dir(&node)?
             .join("volumes")
             .join(&volume)
             .join("names");
         ensure!(std::fs::read_to_string(&names)? == "first\n", "{names:?}");
-        self.pod("second", Some(&node), &claimed())?;
+        self.pod("second", Some(&node), &claim_volume_source())?;
         self.wait_for_write("second")?;
         ensure!(
             self.calls(&node, "NodeStageVolume")? == 1,
@@ -297,7 +298,7 @@ impl Fixture {
             ensure!(found == output, "{found}");
             Ok(())
         })?;
-        self.pod("third", Some(node), &claimed())?;
+        self.pod("third", Some(node), &claim_volume_source())?;
         self.wait_for_write("third")?;
         let names = self
             .kubectl
@@ -311,12 +312,12 @@ impl Fixture {
 
     /// Acts as external-resizer, then checks that the node completes the expansion.
     fn check_expansion(&self, claim: &str, volume: &str) -> Result<()> {
-        let patch = |what: &[&str], change: &Value| {
-            let how = ["--type=merge", "-p", &change.to_string()];
-            self.kubectl.ok(&[&["patch"][..], what, &how].concat())
+        let patch = |target: &[&str], change: &Value| {
+            let flags = ["--type=merge", "-p", &change.to_string()];
+            self.kubectl.ok(&[&["patch"][..], target, &flags].concat())
         };
-        let wanted = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
-        patch(&["pvc", claim], &wanted)?;
+        let expected = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
+        patch(&["pvc", claim], &expected)?;
         self.wait_for_description("pvc", claim, "ExternalExpanding")?;
         let capacity = json!({"spec": {"capacity": {"storage": "2Gi"}}});
         patch(&["pv", volume], &capacity)?;
@@ -334,9 +335,9 @@ impl Fixture {
 
     /// Checks that `kubectl describe` reports a driver that fails or hangs.
     fn check_error_reporting(&self, node: &str) -> Result<()> {
-        let fault_file = self.home(node)?.join("orders/NodePublishVolume");
+        let fault_file = self.driver_dir(node)?.join("orders/NodePublishVolume");
         std::fs::write(&fault_file, "the disk is on fire")?;
-        self.pod("unlucky", Some(node), &claimed())?;
+        self.pod("unlucky", Some(node), &claim_volume_source())?;
         self.wait_for_description(
             "pod",
             "unlucky",
@@ -353,11 +354,11 @@ impl Fixture {
     }
 
     /// Deletes a pod, its claim and its volume, in that order.
-    fn clear(&self, pod: &str, claim: &str, volume: &str) -> Result<()> {
+    fn delete_pod_and_volume(&self, pod: &str, claim: &str, volume: &str) -> Result<()> {
         self.kubectl.ok(&["delete", "pod", pod])?;
         eventually("the volume is detached", TIMEOUT, || {
-            let left = self.kubectl.json(&["get", "volumeattachments"])?;
-            ensure!(!left.to_string().contains(volume), "{left}");
+            let remaining = self.kubectl.json(&["get", "volumeattachments"])?;
+            ensure!(!remaining.to_string().contains(volume), "{remaining}");
             Ok(())
         })?;
         self.kubectl.ok(&["delete", "pvc", claim])?;
@@ -372,16 +373,19 @@ impl Fixture {
         let node = pod["spec"]["nodeName"]
             .as_str()
             .context("pod has no node")?;
-        let volumes = self.home(node)?.join("volumes");
-        let own = || -> Result<usize> {
+        let volumes = self.driver_dir(node)?.join("volumes");
+        let ephemeral_count = || -> Result<usize> {
             let entries = std::fs::read_dir(&volumes)?.flatten();
             let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
             Ok(names.filter(|name| name.starts_with("csi-")).count())
         };
-        ensure!(own()? == 1, "the ephemeral volume was not created");
+        ensure!(
+            ephemeral_count()? == 1,
+            "the ephemeral volume was not created"
+        );
         self.kubectl.ok(&["delete", "pod", "own"])?;
         ensure!(
-            own()? == 0,
+            ephemeral_count()? == 0,
             "the ephemeral volume was not deleted with its pod"
         );
         Ok(())
@@ -396,10 +400,10 @@ impl Fixture {
             "the volume must be unstaged once, after the last pod"
         );
         eventually("the volume is detached", TIMEOUT, || {
-            let left = self
+            let remaining = self
                 .kubectl
                 .ok(&["get", "volumeattachments", "-o", "name"])?;
-            ensure!(left.is_empty(), "{left}");
+            ensure!(remaining.is_empty(), "{remaining}");
             Ok(())
         })?;
         self.kubectl.ok(&["delete", "pvc", "data"])?;
@@ -413,7 +417,7 @@ impl Fixture {
             Ok(())
         })?;
         self.kubectl.ok(&["delete", "pv", volume])?;
-        let folder = self.home(node)?.join("volumes").join(volume);
+        let folder = self.driver_dir(node)?.join("volumes").join(volume);
         ensure!(
             folder.join("names").exists(),
             "the cluster must not delete a driver's data"
@@ -430,6 +434,6 @@ impl Fixture {
     }
 }
 
-fn claimed() -> Value {
+fn claim_volume_source() -> Value {
     json!({"persistentVolumeClaim": {"claimName": "data"}})
 }

@@ -43,6 +43,6 @@ impl Fixture {
         let size = ["exec", "raw", "--", "blockdev", "--getsize64", "/dev/disk"];
         let size = self.kubectl.ok(&size)?;
         ensure!(size.trim() == (2u64 << 30).to_string(), "{size}");
-        self.clear("raw", "disk", &volume)
+        self.delete_pod_and_volume("raw", "disk", &volume)
     }
 }

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use e2e::{Cluster, ExternalHost, Kubectl, eventually};
 use rcgen::{CertificateParams, KeyPair};
 
-use super::{TIMEOUT, UP, contains};
+use super::{TIMEOUT, UP, expect_contains};
 
 const NAME: &str = "v1.sky.example.com";
 const CONFIGURATION: &str = "configmap/extension-apiserver-authentication";
@@ -18,7 +18,7 @@ const CONFIGURATION: &str = "configmap/extension-apiserver-authentication";
 fn aggregated_api_server_is_served() -> Result<()> {
     let cluster = Cluster::up(&UP)?;
     let outside = ExternalHost::start(7, "outside.test")?;
-    all(&cluster, &outside).with_context(|| cluster.logs())?;
+    check_all(&cluster, &outside).with_context(|| cluster.logs())?;
     cluster.down()
 }
 
@@ -43,23 +43,23 @@ impl Drop for Server {
     }
 }
 
-fn all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
+fn check_all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
     let (new, old) = (cluster.kubectl("1.37")?, cluster.kubectl("1.20")?);
-    let local = "--for=condition=Available";
+    let condition = "--for=condition=Available";
     eventually("the built-in groups have APIServices", TIMEOUT, || {
-        new.ok(&["wait", local, "apiservice/v1.", "apiservice/v1.apps"])
+        new.ok(&["wait", condition, "apiservice/v1.", "apiservice/v1.apps"])
     })?;
     let ca_file = write_front_proxy_ca(&new, cluster.scratch())?;
     let (certificate, bundle) = certificate(cluster.scratch())?;
     let server = Server::start(outside, &certificate, &ca_file)?;
     new.apply(&manifest(&outside.address.to_string(), &bundle))?;
-    let wait = ["wait", local, "apiservice", NAME, "--timeout=60s"];
+    let wait = ["wait", condition, "apiservice", NAME, "--timeout=60s"];
     new.ok(&wait)?;
 
     let resources = new.ok(&["api-resources", "--api-group=sky.example.com"])?;
-    contains(&resources, &["stars", "st", "Star"])?;
+    expect_contains(&resources, &["stars", "st", "Star"])?;
     let explained = new.ok(&["explain", "stars.spec"])?;
-    contains(&explained, &["What it looks like.", "How bright it is."])?;
+    expect_contains(&explained, &["What it looks like.", "How bright it is."])?;
     let star =
         r#"{"apiVersion": "sky.example.com/v1", "kind": "Star", "metadata": {"name": "vega"}}"#;
     let created = new.with_input(&["create", "--validate=false", "-f", "-"], star)?;
@@ -73,7 +73,7 @@ fn all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
     let seen_by = &star["metadata"]["annotations"]["seen-by"];
     ensure!(seen_by.as_str().is_some_and(|it| !it.is_empty()), "{star}");
     let error = new.fails(&["get", "stars", "--as=jane"])?;
-    contains(&error, &["cannot list resource \"stars\""])?;
+    expect_contains(&error, &["cannot list resource \"stars\""])?;
 
     // Without the extension server, only its own group becomes unavailable.
     drop(server);
@@ -82,10 +82,10 @@ fn all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
         "--raw",
         "/apis/sky.example.com/v1/namespaces/default/stars",
     ])?;
-    contains(&error, &["service unavailable"])?;
+    expect_contains(&error, &["service unavailable"])?;
     eventually("the APIService reports the failure", TIMEOUT, || {
         let output = new.ok(&["get", "apiservice", NAME])?;
-        contains(&output, &["False (FailedDiscoveryCheck)"])
+        expect_contains(&output, &["False (FailedDiscoveryCheck)"])
     })?;
     new.ok(&["get", "namespaces"])?;
     new.ok(&["create", "configmap", "meanwhile"])?;

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const UP: [&str; 5] = ["--servers", "3", "--nodes", "0", "--no-sample"];
-/// Number of CRDs in the memory test. `MAX_MEMORY_MB` is what they may cost a server.
+/// Number of CRDs in the memory test. Together they may increase a server's RSS by at most `MAX_MEMORY_MB`.
 const CRD_COUNT: usize = 1000;
 const MAX_MEMORY_MB: u64 = 100;
 
@@ -142,11 +142,11 @@ spec: {secretName: web-tls, dnsNames: [web.example.com], issuerRef: {name: own}}
 #[test]
 fn operator_style_crds_work() -> Result<()> {
     let mut cluster = Cluster::up(&UP)?;
-    all(&mut cluster).with_context(|| cluster.logs())?;
+    check_all(&mut cluster).with_context(|| cluster.logs())?;
     cluster.down()
 }
 
-fn all(cluster: &mut Cluster) -> Result<()> {
+fn check_all(cluster: &mut Cluster) -> Result<()> {
     let (new, old) = (cluster.kubectl("1.37")?, cluster.kubectl("1.20")?);
     create_crd(
         cluster,
@@ -180,7 +180,7 @@ fn create_crd(cluster: &Cluster, kubectl: &Kubectl, name: &str, crd: &str) -> Re
             address.as_str().context("machine has no address")?
         );
         let raw = |path: String| kubectl.ok(&["--server", &address, "get", "--raw", &path]);
-        let (_, took) = eventually(
+        let (_, elapsed) = eventually(
             "the kind is in discovery and OpenAPI",
             PROPAGATION_TIMEOUT,
             || {
@@ -192,12 +192,12 @@ fn create_crd(cluster: &Cluster, kubectl: &Kubectl, name: &str, crd: &str) -> Re
                 Ok(())
             },
         )?;
-        println!("{name} served by {server} after {took:?}");
+        println!("{name} served by {server} after {elapsed:?}");
     }
     Ok(())
 }
 
-fn contains(text: &str, parts: &[&str]) -> Result<()> {
+fn expect_contains(text: &str, parts: &[&str]) -> Result<()> {
     for part in parts {
         ensure!(text.contains(part), "expected {part:?} in:\n{text}");
     }
@@ -206,7 +206,7 @@ fn contains(text: &str, parts: &[&str]) -> Result<()> {
 
 fn check_openapi(kubectl: &Kubectl) -> Result<()> {
     let explained = kubectl.ok(&["explain", "certificates.spec"])?;
-    contains(
+    expect_contains(
         &explained,
         &[
             "What the certificate is to be.",
@@ -215,7 +215,7 @@ fn check_openapi(kubectl: &Kubectl) -> Result<()> {
         ],
     )?;
     let resources = kubectl.ok(&["api-resources", "--api-group=certs.example.com"])?;
-    contains(&resources, &["cert,certs", "Certificate"])?;
+    expect_contains(&resources, &["cert,certs", "Certificate"])?;
     let verified = kubectl.with_input(&["apply", "--dry-run=server", "-f", "-"], CERTIFICATE)?;
     let stderr = String::from_utf8_lossy(&verified.stderr).into_owned();
     ensure!(verified.status.success(), "{stderr}");
@@ -228,7 +228,7 @@ fn expect_rejected(kubectl: &Kubectl, manifest: &str, parts: &[&str]) -> Result<
         !output.status.success(),
         "the manifest was accepted:\n{manifest}"
     );
-    contains(&String::from_utf8_lossy(&output.stderr), parts)
+    expect_contains(&String::from_utf8_lossy(&output.stderr), parts)
 }
 
 fn check_validation(old: &Kubectl, new: &Kubectl) -> Result<()> {
@@ -266,7 +266,7 @@ fn check_validation(old: &Kubectl, new: &Kubectl) -> Result<()> {
         kubectl.ok(&["patch", "cert", "web", "--type=merge", "-p", &patch])?;
     }
     let strategic = new.fails(&["patch", "cert", "web", "--type=strategic", "-p", "{}"])?;
-    contains(&strategic, &["application/merge-patch+json"])
+    expect_contains(&strategic, &["application/merge-patch+json"])
 }
 
 fn check_columns_and_apply(kubectl: &Kubectl) -> Result<()> {
@@ -275,7 +275,7 @@ fn check_columns_and_apply(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok(&[&patch[..], &["-p", condition]].concat())?;
     kubectl.ok(&["wait", "--for=condition=Ready", "cert/web"])?;
     let listed = kubectl.ok(&["get", "secured", "-o", "wide"])?;
-    contains(&listed, &["READY", "ISSUER", "True", "web-tls", "own"])?;
+    expect_contains(&listed, &["READY", "ISSUER", "True", "web-tls", "own"])?;
     let chosen = |secret: &str| {
         let selector = format!("spec.secretName={secret}");
         kubectl.ok(&["get", "certs", "-o", "name", "--field-selector", &selector])
@@ -286,7 +286,7 @@ fn check_columns_and_apply(kubectl: &Kubectl) -> Result<()> {
         "{found}"
     );
     ensure!(chosen("other")?.is_empty());
-    // Each field manager owns its own DNS names. The reference is atomic, so it is applied in full, including its
+    // Each field manager owns its own DNS names. `issuerRef` is atomic, so it is applied in full, including its
     // defaulted field.
     let applied = CERTIFICATE
         .replace("web.example.com", "c.example.com")
@@ -323,7 +323,7 @@ spec: {size: 10Gi, parameters: {max_connections: 100, nested: {any: [1, a]}}}
     ensure!(object["spec"]["parameters"]["nested"]["any"][1] == "a");
     let warning =
         "data.example.com/v1beta1 Database is deprecated; use data.example.com/v1 Database";
-    contains(&String::from_utf8_lossy(&older.stderr), &[warning])
+    expect_contains(&String::from_utf8_lossy(&older.stderr), &[warning])
 }
 
 /// Checks that custom resources count towards quotas, act as owners for garbage collection, and are deleted with their
@@ -397,9 +397,9 @@ fn check_crd_deletion(kubectl: &Kubectl) -> Result<()> {
     kubectl.apply(CERTIFICATES)?;
     let established = ["wait", "--for=condition=Established", "crd", crd];
     kubectl.ok(&established)?;
-    let left = kubectl.ok(&["get", "--raw", path])?;
-    let left: Value = serde_json::from_str(&left)?;
-    ensure!(left["items"] == serde_json::json!([]), "{left}");
+    let remaining = kubectl.ok(&["get", "--raw", path])?;
+    let remaining: Value = serde_json::from_str(&remaining)?;
+    ensure!(remaining["items"] == serde_json::json!([]), "{remaining}");
     Ok(())
 }
 
@@ -415,9 +415,9 @@ fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
         || {
             let schemas = kubectl.ok(&["get", "flowschemas"])?;
             let mut lines = schemas.lines();
-            let own = lines.find(|line| line.starts_with("crawler "));
-            let own = own.with_context(|| schemas.clone())?;
-            ensure!(own.trim_end().ends_with("False"), "{own}");
+            let row = lines.find(|line| line.starts_with("crawler "));
+            let row = row.with_context(|| schemas.clone())?;
+            ensure!(row.trim_end().ends_with("False"), "{row}");
             Ok(())
         },
     )?;
@@ -450,7 +450,10 @@ fn resident_mb(pid: i32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kilobytes = line.and_then(|line| line.split_whitespace().next());
-    Ok(kilobytes.context("VmRSS")?.parse::<u64>()? / 1024)
+    Ok(kilobytes
+        .context("the process status has no VmRSS field")?
+        .parse::<u64>()?
+        / 1024)
 }
 
 #[test]
@@ -469,7 +472,7 @@ fn measure_many_crds(cluster: &Cluster) -> Result<()> {
             format!("certificate{number}s"),
             format!("Certificate{number}"),
         );
-        let named = CERTIFICATES
+        let renamed = CERTIFICATES
             .replace("certificates.certs", &format!("{plural}.certs"))
             .replace(
                 "plural: certificates, singular: certificate,",
@@ -477,7 +480,7 @@ fn measure_many_crds(cluster: &Cluster) -> Result<()> {
             )
             .replace("kind: Certificate,", &format!("kind: {kind},"))
             .replace("shortNames: [cert, certs], ", "");
-        format!("---{named}")
+        format!("---{renamed}")
     };
     let all: String = (0..CRD_COUNT).map(numbered).collect();
     let arguments = ["create", "-f", "-", "--validate=false"];

@@ -17,15 +17,16 @@ use super::TIMEOUT;
 
 const UP: [&str; 5] = ["--servers", "1", "--nodes", "0", "--no-sample"];
 
-/// Returns the directory in `variable`, or else that of `peer`, if it contains all of `wanted`. Otherwise reports a skip.
-fn folder(variable: &str, peer: &str, wanted: &[&str]) -> Option<PathBuf> {
+/// Returns the directory given by the environment variable `variable`, which defaults to the download directory of
+/// `peer`. If any file in `required` is missing there, reports a skip and returns `None`.
+fn folder(variable: &str, peer: &str, required: &[&str]) -> Option<PathBuf> {
     let folder = std::env::var_os(variable).map_or_else(|| peers().join(peer), PathBuf::from);
-    let found = wanted.iter().all(|it| folder.join(it).exists());
+    let found = required.iter().all(|it| folder.join(it).exists());
     if !found {
         trireme_skip::skip(format!(
             "{} does not contain {}; set {variable} (see CONTRIBUTING.md)",
             folder.display(),
-            wanted.join(", ")
+            required.join(", ")
         ));
     }
     found.then_some(folder)
@@ -111,7 +112,7 @@ fn client_go_controller_reconciles() -> Result<()> {
         .args(["--leader-elect-resource-name=other", "--kubeconfig"])
         .arg(cluster.data().join("kubeconfig"))
         .spawn()?;
-    let marked = || {
+    let wait_for_annotation = || {
         eventually("the node is annotated", TIMEOUT, || {
             let node = kubectl.json(&["get", "node", "far"])?;
             ensure!(
@@ -123,9 +124,9 @@ fn client_go_controller_reconciles() -> Result<()> {
     };
     let all = || {
         kubectl.apply("{apiVersion: v1, kind: Node, metadata: {name: far}}")?;
-        marked()?;
+        wait_for_annotation()?;
         kubectl.ok(&["annotate", "node", "far", &format!("{TTL_ANNOTATION}-")])?;
-        marked()?;
+        wait_for_annotation()?;
         kubectl.ok(&["get", "lease", "other", "-n", "kube-system"])
     };
     let outcome = all();

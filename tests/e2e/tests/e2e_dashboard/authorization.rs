@@ -44,11 +44,11 @@ pub fn check_namespace_scoping(shop: &Shop) -> Result<()> {
         let id = found["found"][0]["trace"]
             .as_str()
             .context("no trace found")?;
-        for (client, wanted) in [(admin, 4), (ann, 3), (bob, 0)] {
+        for (client, expected) in [(admin, 4), (ann, 3), (bob, 0)] {
             let spans = dashboard_get(client, &format!("trace?id={id}"))?.json()?;
             ensure!(
-                spans["found"].as_array().map(Vec::len) == Some(wanted),
-                "expected {wanted} spans: {spans}"
+                spans["found"].as_array().map(Vec::len) == Some(expected),
+                "expected {expected} spans: {spans}"
             );
         }
         Ok(())
@@ -61,10 +61,13 @@ pub fn check_local_relay_requires_token(link: &str) -> Result<()> {
         .trim_start_matches("http://")
         .split_once("/dashboard/#token=");
     let (host, secret) = parts.with_context(|| format!("{link:?} is not a dashboard link"))?;
-    let right = format!("Bearer {secret}");
+    let valid_header = format!("Bearer {secret}");
     for (header, code) in [
         (("accept", "*/*"), 401),
-        (("authorization", &right[..right.len() - 1]), 401),
+        (
+            ("authorization", &valid_header[..valid_header.len() - 1]),
+            401,
+        ),
         (
             (
                 "sec-websocket-protocol",
@@ -72,7 +75,7 @@ pub fn check_local_relay_requires_token(link: &str) -> Result<()> {
             ),
             401,
         ),
-        (("authorization", right.as_str()), 200),
+        (("authorization", valid_header.as_str()), 200),
     ] {
         let response = http::get(host.parse()?, host, "/api/v1/namespaces/shop", &[header])?;
         ensure!(response.status == code, "{header:?}: {response:?}");

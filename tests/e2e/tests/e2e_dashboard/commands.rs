@@ -48,9 +48,9 @@ pub fn top(shop: &Shop) -> Result<()> {
 pub fn tap(shop: &Shop) -> Result<()> {
     let text = shop.trireme("mesh tap deploy/checkout -n shop --path /cart --count 2")?;
     println!("{text}");
-    let wanted = "in  visitor -> checkout  GET checkout/cart  ";
+    let expected = "in  visitor -> checkout  GET checkout/cart  ";
     ensure!(
-        text.lines().count() == 2 && text.lines().all(|line| line.contains(wanted)),
+        text.lines().count() == 2 && text.lines().all(|line| line.contains(expected)),
         "{text}"
     );
     ensure!(!text.contains("secret"), "{text}");

@@ -26,9 +26,9 @@ struct Shop {
 }
 
 /// A child process that is killed when dropped.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -64,11 +64,11 @@ impl Shop {
         let context = self.cluster.scratch().join("box");
         std::fs::create_dir(&context)?;
         std::fs::copy("/bin/busybox", context.join("busybox"))?;
-        let recipe = "FROM scratch\nCOPY busybox /bin/\nRUN [\"/bin/busybox\", \"--install\", \"-s\", \"/bin\"]\n";
-        std::fs::write(context.join("Dockerfile"), recipe)?;
+        let dockerfile = "FROM scratch\nCOPY busybox /bin/\nRUN [\"/bin/busybox\", \"--install\", \"-s\", \"/bin\"]\n";
+        std::fs::write(context.join("Dockerfile"), dockerfile)?;
         self.trireme("image build -t box:1 box")?;
         self.kubectl
-            .apply(&std::fs::read_to_string(here().join("shop.yaml"))?)?;
+            .apply(&std::fs::read_to_string(test_dir().join("shop.yaml"))?)?;
         for args in [
             "serviceaccount ann",
             "serviceaccount bob",
@@ -84,7 +84,7 @@ impl Shop {
             .map(drop)
     }
 
-    fn all(&self) -> Result<()> {
+    fn check_all(&self) -> Result<()> {
         self.deploy()?;
         let prometheus = monitoring::Prometheus::start(self)?;
         commands::top(self)?;
@@ -97,14 +97,14 @@ impl Shop {
         drop(prometheus);
         let mut relay = Command::new(trireme()?);
         relay.args(["dashboard", "--data"]).arg(self.cluster.data());
-        let mut relay = Running(relay.stdout(Stdio::piped()).spawn()?);
+        let mut relay = ChildGuard(relay.stdout(Stdio::piped()).spawn()?);
         let mut link = String::new();
         BufReader::new(relay.0.stdout.take().context("piped")?).read_line(&mut link)?;
         authorization::check_local_relay_requires_token(link.trim())?;
         let servers = ["server-1", "server-2", "server-3"].map(|name| self.cluster.machine(name));
-        let toured = Command::new("python3")
+        let tour_status = Command::new("python3")
             .arg("-B")
-            .arg(here().join("tour.py"))
+            .arg(test_dir().join("tour.py"))
             .arg(link.trim())
             .arg(serde_json::to_string(
                 &servers.into_iter().collect::<Result<Vec<_>>>()?,
@@ -113,12 +113,12 @@ impl Shop {
             .arg(self.kubectl.command(&[]).get_program())
             .env("KUBECONFIG", self.kubectl.kubeconfig())
             .status()?;
-        ensure!(toured.success(), "tour.py failed: {toured}");
+        ensure!(tour_status.success(), "tour.py failed: {tour_status}");
         Ok(())
     }
 }
 
-fn here() -> &'static Path {
+fn test_dir() -> &'static Path {
     Path::new("tests/e2e_dashboard")
 }
 
@@ -144,7 +144,7 @@ fn dashboard_shows_cluster_and_traffic() -> Result<()> {
             kubectl,
             admin,
         };
-        shop.all()
+        shop.check_all()
             .inspect_err(|_| eprintln!("{}", shop.cluster.logs()))?;
         shop.cluster.down()
     })

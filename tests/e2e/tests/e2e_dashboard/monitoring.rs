@@ -12,7 +12,7 @@ use e2e::rest::Credential;
 use e2e::{eventually, http};
 use serde_json::{Value, json};
 
-use crate::{Running, Shop, TIMEOUT};
+use crate::{ChildGuard, Shop, TIMEOUT};
 
 /// Prometheus address in the test's private network namespace.
 const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9090));
@@ -44,7 +44,7 @@ fn paths(shop: &Shop) -> Result<BTreeSet<String>> {
 }
 
 pub struct Prometheus {
-    _process: Running,
+    _process: ChildGuard,
     log: PathBuf,
     targets: usize,
 }
@@ -86,7 +86,7 @@ impl Prometheus {
             .spawn()
             .context("failed to start prometheus (install it with `scripts/setup.sh test`)")?;
         Ok(Prometheus {
-            _process: Running(process),
+            _process: ChildGuard(process),
             log,
             targets: targets.len(),
         })
@@ -116,9 +116,9 @@ impl Prometheus {
     fn wait_for_series(&self, query: &str, labels: &[&str]) -> Result<()> {
         eventually(query, TIMEOUT, || {
             let found = self.series(query)?;
-            let is_named = |it: &Value| labels.iter().all(|label| it[label].is_string());
+            let has_labels = |it: &Value| labels.iter().all(|label| it[label].is_string());
             ensure!(
-                found.iter().any(is_named),
+                found.iter().any(has_labels),
                 "expected labels {labels:?} in {found:?}"
             );
             Ok(())
@@ -169,18 +169,18 @@ impl Prometheus {
                 .flat_map(|it| items(&it["alerts"]))
                 .filter_map(|it| it["annotations"]["summary"].as_str())
                 .collect();
-            for words in [
+            for expected in [
                 "requests to web.shop.svc.cluster.local fail",
                 "payments.bank.svc.cluster.local are ejected",
             ] {
                 ensure!(
-                    summaries.iter().any(|it| it.contains(words)),
+                    summaries.iter().any(|it| it.contains(expected)),
                     "{summaries:?}"
                 );
             }
             for name in ["TriremeNoServer", "TriremeNoLeader", "TriremeServerMissing"] {
-                let is_quiet = |it: &Value| it["name"] == name && it["state"] == "inactive";
-                ensure!(rules().any(is_quiet), "{summaries:?}");
+                let is_inactive = |it: &Value| it["name"] == name && it["state"] == "inactive";
+                ensure!(rules().any(is_inactive), "{summaries:?}");
             }
             Ok(())
         })
@@ -192,10 +192,12 @@ fn expressions(value: &Value) -> Vec<&str> {
     match value {
         Value::Array(items) => items.iter().flat_map(expressions).collect(),
         Value::Object(fields) => {
-            let own = ["expr", "query"]
+            let direct = ["expr", "query"]
                 .into_iter()
                 .filter_map(|name| value[name].as_str());
-            own.chain(fields.values().flat_map(expressions)).collect()
+            direct
+                .chain(fields.values().flat_map(expressions))
+                .collect()
         }
         _ => Vec::new(),
     }
@@ -204,11 +206,11 @@ fn expressions(value: &Value) -> Vec<&str> {
 /// Returns the series and label names that contain an underscore, as all series names do. Excludes functions and
 /// variables.
 fn names(text: &str) -> impl Iterator<Item = &str> {
-    let parts = |letter: char| !letter.is_alphanumeric() && !"_$".contains(letter);
-    let words = text.split_inclusive(parts);
-    words
+    let is_separator = |letter: char| !letter.is_alphanumeric() && !"_$".contains(letter);
+    let expected = text.split_inclusive(is_separator);
+    expected
         .filter(|word| word.contains('_') && !word.starts_with('$') && !word.ends_with('('))
-        .map(move |word| word.trim_end_matches(parts))
+        .map(move |word| word.trim_end_matches(is_separator))
 }
 
 pub fn check_referenced_series_exist(shop: &Shop) -> Result<()> {
@@ -222,12 +224,13 @@ pub fn check_referenced_series_exist(shop: &Shop) -> Result<()> {
     let dashboard: Value = serde_json::from_str(&read("grafana.json")?)?;
     let alerts: Value = serde_yaml_ng::from_str(&read("alerts.yaml")?)?;
     for document in [dashboard, alerts] {
-        let named: BTreeSet<&str> = expressions(&document).into_iter().flat_map(names).collect();
+        let referenced: BTreeSet<&str> =
+            expressions(&document).into_iter().flat_map(names).collect();
         ensure!(
-            named.contains("istio_requests_total"),
-            "only {named:?} were found"
+            referenced.contains("istio_requests_total"),
+            "only {referenced:?} were found"
         );
-        let absent: Vec<_> = named.difference(&served).collect();
+        let absent: Vec<_> = referenced.difference(&served).collect();
         ensure!(
             absent.is_empty(),
             "these metrics are not exported: {absent:?}"

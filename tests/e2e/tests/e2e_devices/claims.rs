@@ -11,7 +11,7 @@ use crate::{TIMEOUT, allocated_devices};
 
 const NODE: &str = "node-2";
 
-const OFFER: &str = "apiVersion: resource.k8s.io/v1
+const MANIFEST: &str = "apiVersion: resource.k8s.io/v1
 kind: DeviceClass
 metadata: {name: card}
 spec: {selectors: [{cel: {expression: 'device.driver == \"cards.example.com\"'}}]}
@@ -64,7 +64,7 @@ fn wait_for_description(kubectl: &Kubectl, pod: &str, expected: &str) -> Result<
     .map(drop)
 }
 
-pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
+pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let data = PathBuf::from(
         cluster.machine(NODE)?["data"]
             .as_str()
@@ -80,7 +80,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let prepared = || older.state.lock().unwrap().prepared.len();
 
     // A pod waits for its driver, and its events show the driver's error.
-    kubectl.apply(&OFFER.replace("PAIR", PAIR))?;
+    kubectl.apply(&MANIFEST.replace("PAIR", PAIR))?;
     kubectl.apply(&pod("both", image, "resourceClaimName", ""))?;
     wait_for_description(kubectl, "both", "cards.example.com is not registered")?;
     set_error("the card is cold");
@@ -95,8 +95,8 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     for (pod, cards) in [("both", "card-left card-right"), ("one", "card-right")] {
         ensure!(allocated_devices(kubectl, pod)? == "v1beta1");
         let script = "cd /dev; cat card-right && echo card-* /card/* $(id -G)";
-        let seen = kubectl.ok(&["exec", pod, "--", "sh", "-c", script])?;
-        ensure!(seen == format!("{cards} /card/hooked 0 44\n"), "{seen}");
+        let output = kubectl.ok(&["exec", pod, "--", "sh", "-c", script])?;
+        ensure!(output == format!("{cards} /card/hooked 0 44\n"), "{output}");
     }
 
     // Restart the agent and the driver. The claim is unprepared with its last pod, which is not removed until that
@@ -137,8 +137,8 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
 /// Waits for the ResourceSlice to be deleted, which happens 30 s after its driver unregisters.
 pub fn check_slice_removed(kubectl: &Kubectl) -> Result<()> {
     eventually("the slice is deleted", TIMEOUT, || {
-        let left = kubectl.ok(&["get", "resourceslices", "-o", "name"])?;
-        ensure!(left.is_empty(), "{left}");
+        let remaining = kubectl.ok(&["get", "resourceslices", "-o", "name"])?;
+        ensure!(remaining.is_empty(), "{remaining}");
         Ok(())
     })
     .map(drop)

@@ -67,7 +67,7 @@ impl Driver {
         Ok(runtime)
     }
 
-    fn describe(&self, uid: &str) -> std::io::Result<NamedTempFile> {
+    fn write_cdi_spec(&self, uid: &str) -> std::io::Result<NamedTempFile> {
         let device = |request: &str| {
             let node = json!({"path": format!("/dev/card-{request}"), "hostPath": "/dev/null"});
             json!({"name": format!("{uid}-{request}"), "containerEdits": {"deviceNodes": [node]}})
@@ -113,8 +113,15 @@ impl DraPlugin for Driver {
         let (mut state, mut response) = (self.state.lock().unwrap(), Prepared::default());
         for claim in request.into_inner().claims {
             let (uid, error) = (claim.uid, state.injected_error.clone());
-            if error.is_empty() && !state.prepared.iter().any(|(known, _)| *known == uid) {
-                state.prepared.push((uid.clone(), self.describe(&uid)?));
+            if error.is_empty()
+                && !state
+                    .prepared
+                    .iter()
+                    .any(|(prepared_uid, _)| *prepared_uid == uid)
+            {
+                state
+                    .prepared
+                    .push((uid.clone(), self.write_cdi_spec(&uid)?));
             }
             let devices = Vec::from(["left", "right"].map(|request| Device {
                 request_names: vec![request.to_owned()],

@@ -32,7 +32,7 @@ fn pods_get_devices_from_plugins_and_dra() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--registries", registries])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
-        claims::all(&cluster, &kubectl, &image)?;
+        claims::check_all(&cluster, &kubectl, &image)?;
         let devices = DeviceFiles::new(cluster.scratch().join("devices"))?;
         devices.set_health("a", "Healthy")?;
         devices.set_health("b", "Healthy")?;
@@ -127,8 +127,8 @@ fn wait_for_device_counts(
     capacity: &str,
     allocatable: &str,
 ) -> Result<()> {
-    let what = format!("{node} has {capacity} devices, {allocatable} allocatable");
-    eventually(&what, TIMEOUT, || {
+    let description = format!("{node} has {capacity} devices, {allocatable} allocatable");
+    eventually(&description, TIMEOUT, || {
         let status = &kubectl.json(&["get", "node", node])?["status"];
         let found = ["capacity", "allocatable"].map(|list| &status[list]["example.com/null"]);
         ensure!(
@@ -143,35 +143,46 @@ fn wait_for_device_counts(
 /// Waits for a pod to run and returns its allocated devices.
 fn allocated_devices(kubectl: &Kubectl, pod: &str) -> Result<String> {
     let run = || kubectl.ok(&["exec", pod, "--", "sh", "-c", "echo $GIVEN"]);
-    let (given, _) = eventually(&format!("{pod} has devices"), TIMEOUT, run)?;
-    Ok(given.trim().to_owned())
+    let (devices, _) = eventually(&format!("{pod} has devices"), TIMEOUT, run)?;
+    Ok(devices.trim().to_owned())
 }
 
 /// Returns the log of the plugin on the test node.
 fn plugin_log(kubectl: &Kubectl) -> Result<String> {
-    let here = format!("--field-selector=spec.nodeName={NODE}");
-    let plugin = kubectl.ok(&["get", "pods", "-l", "app=null-plugin", &here, "-o", "name"])?;
+    let on_node = format!("--field-selector=spec.nodeName={NODE}");
+    let plugin = kubectl.ok(&[
+        "get",
+        "pods",
+        "-l",
+        "app=null-plugin",
+        &on_node,
+        "-o",
+        "name",
+    ])?;
     kubectl.ok(&["logs", plugin.trim()])
 }
 
 fn check_allocation(kubectl: &Kubectl, image: &str) -> Result<()> {
-    let here = format!("  nodeSelector: {{kubernetes.io/hostname: {NODE}}}\n");
-    kubectl.apply(&pod("first", image, "null", 1, &here))?;
+    let on_node = format!("  nodeSelector: {{kubernetes.io/hostname: {NODE}}}\n");
+    kubectl.apply(&pod("first", image, "null", 1, &on_node))?;
     let device = allocated_devices(kubectl, "first")?;
     ensure!(device == "a" || device == "b", "{device:?}");
     let script = format!("ls -l /dev/given-{device}; ls /given; echo x > /dev/given-{device}");
-    let seen = kubectl.ok(&["exec", "first", "--", "sh", "-c", &script])?;
+    let output = kubectl.ok(&["exec", "first", "--", "sh", "-c", &script])?;
     // Expect the device numbers of `/dev/null`, and this node's plugin sockets in the mount.
-    ensure!(seen.starts_with("crw") && seen.contains("1,   3"), "{seen}");
     ensure!(
-        seen.contains("kubelet.sock"),
-        "the plugin's mount is missing: {seen}"
+        output.starts_with("crw") && output.contains("1,   3"),
+        "{output}"
+    );
+    ensure!(
+        output.contains("kubelet.sock"),
+        "the plugin's mount is missing: {output}"
     );
     let text = plugin_log(kubectl)?;
     ensure!(text.contains(&format!("ready: {device}")), "{text}");
 
     // Only one device is left on this node.
-    kubectl.apply(&pod("too-much", image, "null", 2, &here))?;
+    kubectl.apply(&pod("too-much", image, "null", 2, &on_node))?;
     eventually("the pod is unschedulable", TIMEOUT, || {
         let events = kubectl.ok(&["describe", "pod", "too-much"])?;
         ensure!(events.contains("Insufficient example.com/null"), "{events}");
@@ -188,14 +199,14 @@ fn check_agent_restart(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Res
     // The plugin notices that its socket was removed and registers again.
     eventually("the plugin registers again", TIMEOUT, || {
         let text = plugin_log(kubectl)?;
-        let forgotten = text.split("the node has forgotten").nth(1);
-        let again = forgotten.context("the plugin did not notice the restart")?;
+        let after_unregistration = text.split("the node has unregistered").nth(1);
+        let again = after_unregistration.context("the plugin did not notice the restart")?;
         ensure!(again.contains("is registered"), "{text}");
         Ok(())
     })?;
     wait_for_device_counts(kubectl, NODE, "2", "2")?;
-    let here = format!("  nodeSelector: {{kubernetes.io/hostname: {NODE}}}\n");
-    kubectl.apply(&pod("second", image, "null", 1, &here))?;
+    let on_node = format!("  nodeSelector: {{kubernetes.io/hostname: {NODE}}}\n");
+    kubectl.apply(&pod("second", image, "null", 1, &on_node))?;
     let second = allocated_devices(kubectl, "second")?;
     ensure!(first != second, "both pods were allocated {first}");
     ensure!(
@@ -209,7 +220,7 @@ fn check_agent_restart(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Res
 /// Checks that an unhealthy device is reported in the pod and node status, while the pod keeps running.
 fn check_device_health(kubectl: &Kubectl, devices: &DeviceFiles) -> Result<()> {
     let device = allocated_devices(kubectl, "first")?;
-    for (text, health, left) in [("broken", "Unhealthy", "1"), ("Healthy", "Healthy", "2")] {
+    for (text, health, allocatable) in [("broken", "Unhealthy", "1"), ("Healthy", "Healthy", "2")] {
         devices.set_health(&device, text)?;
         eventually(&format!("{device} is {health}"), TIMEOUT, || {
             let pod = kubectl.json(&["get", "pod", "first"])?;
@@ -224,7 +235,7 @@ fn check_device_health(kubectl: &Kubectl, devices: &DeviceFiles) -> Result<()> {
             ensure!(status["ready"] == true, "{status}");
             Ok(())
         })?;
-        wait_for_device_counts(kubectl, NODE, "2", left)?;
+        wait_for_device_counts(kubectl, NODE, "2", allocatable)?;
     }
     Ok(())
 }
@@ -234,8 +245,8 @@ fn check_admission_failures(kubectl: &Kubectl, image: &str, devices: &DeviceFile
     // Bypass the scheduler, which would leave the pod pending.
     let bound = format!("  nodeName: {NODE}\n");
     kubectl.apply(&pod("greedy", image, "null", 5, &bound))?;
-    let refusal = "            - {name: REFUSAL, value: the dongle is asleep}\n";
-    kubectl.apply(&plugin("asleep", image, &devices.0, refusal))?;
+    let error_env = "            - {name: REFUSAL, value: the dongle is asleep}\n";
+    kubectl.apply(&plugin("asleep", image, &devices.0, error_env))?;
     kubectl.apply(&pod("unlucky", image, "asleep", 1, ""))?;
     for (pod, cause) in [
         (

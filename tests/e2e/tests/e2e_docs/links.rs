@@ -30,7 +30,10 @@ fn resolve(page: &Path, link: &str) -> Result<PathBuf> {
     };
     if !anchor.is_empty() {
         let anchors = Document::read(&target)?.anchors;
-        ensure!(anchors.iter().any(|own| own == anchor), "no such heading");
+        ensure!(
+            anchors.iter().any(|candidate| candidate == anchor),
+            "no such heading"
+        );
     }
     Ok(target)
 }

@@ -54,7 +54,7 @@ impl Document {
                 let title = line.trim_start_matches('#').trim();
                 document.anchors.push(anchor(title));
             }
-            // Every second part lies between backticks, and is code.
+            // Splitting at backticks yields prose and inline code alternately. Keep only the prose.
             let prose: String = line.split('`').step_by(2).collect();
             let targets = prose.split("](").skip(1);
             let targets = targets.filter_map(|rest| rest.split(')').next());

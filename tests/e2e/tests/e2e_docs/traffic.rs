@@ -21,13 +21,15 @@ const PAGES: [&str; 6] = [
     "fault-injection.md",
     "rate-limiting.md",
 ];
-/// Time for one example to show its effect on a heavily loaded machine.
+/// Timeout for one example to show its effect, allowing for a heavily loaded host.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(60);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-/// Long enough for the token buckets of the rate limiting example to refill after a failed attempt.
+/// Longest delay between attempts. It lets the token buckets of the rate limiting example refill after a failed
+/// attempt.
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
 
-/// The reader's shell: in the repository's root directory, with `kubectl` and `trireme` set up for the cluster.
+/// A shell like that of a user who follows the manual: it runs in the repository's root directory, with `kubectl` and
+/// `trireme` set up for the cluster.
 struct Shell {
     environment: Vec<(&'static str, OsString)>,
 }

@@ -8,7 +8,7 @@ use crate::fixture::Fixture;
 const DENIED: &str = "Permission denied";
 const DEFAULT: &str = "trireme-default (enforce)";
 
-pub fn all(fixture: &Fixture) -> Result<()> {
+pub fn check_all(fixture: &Fixture) -> Result<()> {
     default_profile(fixture)?;
     localhost_profile(fixture)?;
     // Unload the default profile, as a reload of the host's profiles can.

@@ -9,11 +9,11 @@ use crate::machine::TIMEOUT;
 
 const LIMITS: &str = "cd /sys/fs/cgroup; echo $(cat memory.max cpu.max cpu.weight)";
 
-pub fn all(fixture: &Fixture) -> Result<()> {
-    let whole = json!({"cpu": "500m", "memory": "64Mi"});
+pub fn check_all(fixture: &Fixture) -> Result<()> {
+    let limits_spec = json!({"cpu": "500m", "memory": "64Mi"});
     fixture.start(
         "guaranteed",
-        json!({"containers": [{"resources": {"limits": whole}}]}),
+        json!({"containers": [{"resources": {"limits": limits_spec}}]}),
     )?;
     fixture.start(
         "burstable",
@@ -41,13 +41,13 @@ pub fn all(fixture: &Fixture) -> Result<()> {
 }
 
 fn expect_in_pods_cgroup(fixture: &Fixture, script: &str, expected: &str) -> Result<()> {
-    let printed = fixture.machine.run(&format!(
+    let output = fixture.machine.run(&format!(
         "cd $(find /sys/fs/cgroup -type d -name pods); echo $({script})"
     ))?;
-    println!("{script}: {printed}");
+    println!("{script}: {output}");
     ensure!(
-        printed == expected,
-        "{script} printed {printed}, expected {expected}"
+        output == expected,
+        "{script} printed {output}, expected {expected}"
     );
     Ok(())
 }
@@ -79,10 +79,10 @@ fn resize(fixture: &Fixture) -> Result<()> {
             "-p",
             &patch,
         ])?;
-        let given = format!(
+        let applied_condition = format!(
             "--for=jsonpath={{.status.containerStatuses[0].resources.limits.memory}}={memory}"
         );
-        fixture.wait(&[&given, "pod/guaranteed"])?;
+        fixture.wait(&[&applied_condition, "pod/guaranteed"])?;
         fixture.expect_output("guaranteed", LIMITS, limits)?;
         expect_in_pods_cgroup(
             fixture,
@@ -113,7 +113,9 @@ fn usage(fixture: &Fixture) -> Result<()> {
             .kubectl
             .ok(&["get", "--raw", "/api/v1/nodes/guest/proxy/stats/summary"])?;
     let summary: serde_json::Value = serde_json::from_str(&summary)?;
-    let pods = summary["pods"].as_array().context("pods")?;
+    let pods = summary["pods"]
+        .as_array()
+        .context("the summary lists no pods")?;
     let has_run = |it: &serde_json::Value| it["cpu"]["usageCoreNanoSeconds"].as_u64() > Some(0);
     ensure!(
         pods.iter().all(has_run) && has_run(&summary["node"]),
@@ -147,12 +149,12 @@ fn out_of_memory(fixture: &Fixture) -> Result<()> {
         json!({"containers": [
         {"name": "greedy", "command": greedy, "resources": resources}, {"resources": resources}]}),
     )?;
-    let ended = ".status.containerStatuses[0].state.terminated";
+    let terminated = ".status.containerStatuses[0].state.terminated";
     fixture.wait(&[
-        &format!("--for=jsonpath={{{ended}.exitCode}}=137"),
+        &format!("--for=jsonpath={{{terminated}.exitCode}}=137"),
         "pod/greedy",
     ])?;
-    let reason = fixture.field("greedy", &format!("{ended}.reason"))?;
+    let reason = fixture.field("greedy", &format!("{terminated}.reason"))?;
     ensure!(reason == "OOMKilled", "{reason}");
     fixture.wait(&[
         "--for=jsonpath={.status.containerStatuses[1].ready}=true",

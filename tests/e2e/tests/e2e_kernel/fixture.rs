@@ -27,11 +27,11 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    pub fn up(fetched: &Path, kernel_args: &str, setup_script: &str) -> Result<Fixture> {
+    pub fn up(downloads: &Path, kernel_args: &str, setup_script: &str) -> Result<Fixture> {
         let scratch = tempfile::Builder::new()
             .prefix("trireme-e2e-")
             .tempdir_in("/var/tmp")?;
-        let machine = Machine::boot(fetched, scratch.path(), kernel_args)?;
+        let machine = Machine::boot(downloads, scratch.path(), kernel_args)?;
         // Enable forwarding between the guest and the registry. This affects only the test's network namespace.
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
         let registry = Registry::start(1, None)?;
@@ -94,7 +94,10 @@ impl Fixture {
         if spec["containers"].is_null() {
             spec["containers"] = json!([{}]);
         }
-        for container in spec["containers"].as_array_mut().context("containers")? {
+        for container in spec["containers"]
+            .as_array_mut()
+            .context("spec.containers is not a list")?
+        {
             let fields = container
                 .as_object_mut()
                 .context("container is not an object")?;
@@ -157,48 +160,48 @@ impl Fixture {
     /// Runs a script in `POD` or `POD/CONTAINER` with `kubectl exec` and returns its output.
     pub fn exec(&self, target: &str, script: &str) -> Result<String> {
         let (pod, container) = target.split_once('/').unwrap_or((target, "main"));
-        let printed = self
+        let output_text = self
             .kubectl
             .ok(&["exec", pod, "-c", container, "--", "sh", "-ec", script])?;
-        Ok(printed.replace('\0', "\n").trim().to_owned())
+        Ok(output_text.replace('\0', "\n").trim().to_owned())
     }
 
     pub fn expect_output(&self, target: &str, script: &str, expected: &str) -> Result<()> {
-        let printed = self.exec(target, script)?;
+        let output_text = self.exec(target, script)?;
         ensure!(
-            printed == expected,
-            "in {target}, {script} printed {printed:?}, expected {expected:?}"
+            output_text == expected,
+            "in {target}, {script} printed {output_text:?}, expected {expected:?}"
         );
         Ok(())
     }
 
     /// Checks that the script fails in the container with output that contains `expected`.
     pub fn expect_failure(&self, target: &str, script: &str, expected: &str) -> Result<()> {
-        let printed = self.exec(target, &format!("if ({script}) 2>&1; then exit 1; fi"))?;
+        let output_text = self.exec(target, &format!("if ({script}) 2>&1; then exit 1; fi"))?;
         ensure!(
-            printed.contains(expected),
-            "in {target}, {script} printed {printed:?}"
+            output_text.contains(expected),
+            "in {target}, {script} printed {output_text:?}"
         );
         Ok(())
     }
 
-    /// Checks that the container's main process and an `exec` process both have this profile or label.
-    pub fn expect_confinement(&self, target: &str, by: &str) -> Result<()> {
+    /// Checks that the container's main process and an `exec` process both have this AppArmor profile or SELinux label.
+    pub fn expect_confinement(&self, target: &str, label: &str) -> Result<()> {
         let script = "cat /proc/1/attr/current /proc/self/attr/current";
-        self.expect_output(target, script, &format!("{by}\n{by}"))?;
-        println!("{target}: {by}");
+        self.expect_output(target, script, &format!("{label}\n{label}"))?;
+        println!("{target}: {label}");
         Ok(())
     }
 
-    /// Checks that the egress gateway becomes ready with a profile or label that starts with `by`.
-    pub fn check_gateway(&self, by: &str) -> Result<()> {
+    /// Checks that the egress gateway becomes ready with an AppArmor profile or SELinux label that starts with `label`.
+    pub fn check_gateway(&self, label: &str) -> Result<()> {
         self.kubectl.ok(&["scale", MESH, EGRESS, "--replicas=1"])?;
         self.wait(&[MESH, EGRESS, "--for=jsonpath={.status.readyReplicas}=1"])?;
         let found = self
             .machine
             .run("cat /proc/$(pidof trireme-proxy)/attr/current")?;
         ensure!(
-            found.starts_with(by),
+            found.starts_with(label),
             "the gateway has unexpected profile or label {found}"
         );
         self.kubectl
@@ -217,10 +220,10 @@ impl Fixture {
     pub fn clear(&self) -> Result<()> {
         self.delete(&["--all"])?;
         eventually("all pod resources are cleaned up", TIMEOUT, || {
-            let left = self.machine.run(&format!(
+            let remaining = self.machine.run(&format!(
                 "grep {DATA}/ /proc/mounts || true; find /sys/fs/cgroup -type d -name 'pod*-*'; ls {DATA}/pods"
             ))?;
-            ensure!(left.is_empty(), "{left}");
+            ensure!(remaining.is_empty(), "{remaining}");
             Ok(())
         })?;
         Ok(())

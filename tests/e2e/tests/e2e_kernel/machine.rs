@@ -46,8 +46,8 @@ impl Drop for Process {
 /// Runs a command and returns its trimmed stdout. Fails if the command fails.
 pub fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
-    let printed = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?} failed: {printed}");
+    let output_text = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?} failed: {output_text}");
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
@@ -68,12 +68,12 @@ pub struct Machine {
 
 impl Machine {
     /// Boots the guest. Call it inside [`e2e::isolation::in_private_network`].
-    pub fn boot(fetched: &Path, scratch: &Path, kernel_args: &str) -> Result<Machine> {
+    pub fn boot(downloads: &Path, scratch: &Path, kernel_args: &str) -> Result<Machine> {
         let trireme = e2e::cluster::trireme()?;
         let programs = ["trireme", "trireme-shim", "trireme-proxy"];
         output(
             Command::new(source("tests/e2e_kernel/guest/disk.sh"))
-                .args([fetched, scratch])
+                .args([downloads, scratch])
                 .args(programs.map(|name| trireme.with_file_name(name))),
         )?;
         for args in [
@@ -83,7 +83,7 @@ impl Machine {
         ] {
             output(Command::new("ip").args(args.split(' ')))?;
         }
-        let path = |below: &str| fetched.join("emulator").join(below);
+        let path = |relative: &str| downloads.join("emulator").join(relative);
         let libraries = ["usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu"].map(path);
         let disk = scratch.join("disk");
         let mut command = Command::new(path("usr/bin/qemu-system-x86_64"));
@@ -94,7 +94,7 @@ impl Machine {
             .args(["-L".into(), path("usr/share/seabios")])
             .args("-accel tcg -smp 1 -m 1536 -nodefaults -no-user-config -no-reboot".split(' '))
             .args(["-display", "none", "-serial", "stdio"])
-            .args(["-kernel".into(), fetched.join("vmlinuz")])
+            .args(["-kernel".into(), downloads.join("vmlinuz")])
             .args(["-initrd".into(), scratch.join("initramfs")])
             .arg("-append")
             .arg(format!(
@@ -128,9 +128,10 @@ impl Machine {
             .read_to_end(&mut response)
             .with_context(|| script.to_owned())?;
         let response = String::from_utf8_lossy(&response);
-        let printed = response.strip_prefix("0\n");
-        let printed = printed.with_context(|| format!("{script}\nfailed with {response}"))?;
-        Ok(printed.trim().to_owned())
+        let output_text = response.strip_prefix("0\n");
+        let output_text =
+            output_text.with_context(|| format!("{script}\nfailed with {response}"))?;
+        Ok(output_text.trim().to_owned())
     }
 
     pub fn console(&self) -> String {

@@ -20,9 +20,9 @@ type Part = (&'static str, fn(&Fixture) -> Result<()>);
 #[ignore = "boots a kernel in an emulator, which takes minutes"]
 fn with_apparmor() -> Result<()> {
     let parts: [Part; 3] = [
-        ("AppArmor", apparmor::all),
-        ("cgroup v2", cgroups::all),
-        ("NFS", nfs::all),
+        ("AppArmor", apparmor::check_all),
+        ("cgroup v2", cgroups::check_all),
+        ("NFS", nfs::check_all),
     ];
     run_on_emulated_node("lsm=apparmor", "", &parts)
 }
@@ -33,7 +33,7 @@ fn with_selinux() -> Result<()> {
     run_on_emulated_node(
         "lsm=selinux",
         selinux::ENFORCE,
-        &[("SELinux", selinux::all)],
+        &[("SELinux", selinux::check_all)],
     )
 }
 

@@ -9,7 +9,7 @@ use crate::machine::{ADDRESS, GATEWAY, TIMEOUT, output};
 
 const MOUNTS: &str = "grep -c kubernetes.io~nfs /proc/mounts || true";
 
-pub fn all(fixture: &Fixture) -> Result<()> {
+pub fn check_all(fixture: &Fixture) -> Result<()> {
     fixture.machine.run(&format!(
         "mkdir -p /srv/shared /var/lib/nfs/sm /var/lib/nfs/sm.bak /run/rpcbind; touch /var/lib/nfs/etab /etc/exports
         modprobe nfsd; mount -t nfsd nfsd /proc/fs/nfsd
@@ -67,8 +67,8 @@ fn shared(fixture: &Fixture) -> Result<()> {
     expect_mount_count(fixture, 3)?;
     fixture.delete(&["claimed", "reader"])?;
     expect_mount_count(fixture, 1)?;
-    let kept = fixture.machine.run("cat /srv/shared/*")?;
-    ensure!(kept == "one\ntwo", "{kept}");
+    let content = fixture.machine.run("cat /srv/shared/*")?;
+    ensure!(content == "one\ntwo", "{content}");
     Ok(())
 }
 

@@ -20,7 +20,7 @@ const USE_ALL: &str = "for it in /x /dev/x /dev/shm/x /dev/termination-log /disk
     cat /etc/hosts /etc/resolv.conf /var/run/secrets/kubernetes.io/serviceaccount/token >/dev/null
     cat /settings/word";
 
-pub fn all(fixture: &Fixture) -> Result<()> {
+pub fn check_all(fixture: &Fixture) -> Result<()> {
     without_types_for_containers(fixture)?;
     let level = distinct_levels(fixture)?;
     explicit_labels(fixture, &level)?;
@@ -28,7 +28,7 @@ pub fn all(fixture: &Fixture) -> Result<()> {
     fixture.check_gateway(CONTAINER)
 }
 
-fn name_types(fixture: &Fixture, process: &str) -> Result<()> {
+fn write_container_contexts(fixture: &Fixture, process: &str) -> Result<()> {
     let script = format!(
         "cat > /etc/selinux/test/contexts/lxc_contexts <<END
 process = \"system_u:system_r:{process}:s0\"
@@ -42,7 +42,7 @@ END"
 /// Tests a policy without container types, like Debian 12's. Pods run with the node's label unless they request
 /// another.
 fn without_types_for_containers(fixture: &Fixture) -> Result<()> {
-    name_types(fixture, "absent_t")?;
+    write_container_contexts(fixture, "absent_t")?;
     fixture.start("plain", json!({}))?;
     fixture.expect_confinement("plain", HOST)?;
     fixture.create(
@@ -53,7 +53,7 @@ fn without_types_for_containers(fixture: &Fixture) -> Result<()> {
         "asks",
         "the node's SELinux policy does not support containers",
     )?;
-    name_types(fixture, "container_t")?;
+    write_container_contexts(fixture, "container_t")?;
     fixture.wait_until_ready("asks")?;
     fixture.expect_confinement("asks", &format!("{CONTAINER}:s0:c1"))
 }

@@ -31,22 +31,25 @@ struct ManualRunner {
 impl ManualRunner {
     /// Runs a command block on each of its machines, substituting that machine's address.
     fn run_block(&mut self, block: &Block) -> Result<String> {
-        let mut printed = String::new();
+        let mut output = String::new();
         let first = self.rack.address(&block.machines[0])?;
         for machine in &block.machines {
-            let own = self.rack.address(machine)?;
+            let address = self.rack.address(machine)?;
             let mut script = block.script.replace("TOKEN", &self.token);
             // Replace only `--address`, because the other machines still join at the first server's address.
-            if own != first {
-                script = script.replace(&format!("--address {first}"), &format!("--address {own}"));
+            if address != first {
+                script = script.replace(
+                    &format!("--address {first}"),
+                    &format!("--address {address}"),
+                );
             }
-            printed = self.rack.run(machine, &script)?;
-            let mut words = printed.split_whitespace();
+            output = self.rack.run(machine, &script)?;
+            let mut words = output.split_whitespace();
             if let Some(token) = words.rfind(|word| word.starts_with("tr1.")) {
                 self.token = token.to_owned();
             }
         }
-        Ok(printed)
+        Ok(output)
     }
 
     fn run_blocks(&mut self, blocks: &[Block]) -> Result<()> {
@@ -56,14 +59,16 @@ impl ManualRunner {
     }
 
     /// Waits until this number of servers is healthy and the node is ready.
-    fn wait_until_healthy(&mut self, what: &str, servers: usize) -> Result<()> {
-        eventually(what, TIMEOUT, || {
+    fn wait_until_healthy(&mut self, description: &str, servers: usize) -> Result<()> {
+        eventually(description, TIMEOUT, || {
             let clock = clock(self.day);
             let text = self
                 .rack
                 .run("s1", &format!("env {clock} trireme status --output json"))?;
             let status: Value = serde_json::from_str(&text)?;
-            let all = status["servers"].as_array().context("servers")?;
+            let all = status["servers"]
+                .as_array()
+                .context("status lists no servers")?;
             let healthy = all
                 .iter()
                 .filter(|server| server["healthy"] == true)
@@ -73,7 +78,9 @@ impl ManualRunner {
                 "{}",
                 status["servers"]
             );
-            let nodes = status["nodes"].as_array().context("nodes")?;
+            let nodes = status["nodes"]
+                .as_array()
+                .context("status lists no nodes")?;
             ensure!(
                 nodes.iter().any(|node| node["ready"] == true),
                 "{}",
@@ -115,15 +122,15 @@ fn manual_commands_work_on_packaged_install() -> Result<()> {
             token: String::new(),
             day: 0,
         };
-        let result = all(&mut runner);
+        let result = run_manual(&mut runner);
         result.with_context(|| runner.rack.journals())
     })
 }
 
-fn all(runner: &mut ManualRunner) -> Result<()> {
+fn run_manual(runner: &mut ManualRunner) -> Result<()> {
     let names = MACHINES.map(|(name, _)| name);
     let read = |name: &str| Page::read(name, &names);
-    runner.run_blocks(&read("getting-started/installation.md")?.part("Create the cluster")?)?;
+    runner.run_blocks(&read("getting-started/installation.md")?.section("Create the cluster")?)?;
     runner.wait_until_healthy("the cluster is healthy", 3)?;
     let kubectl = "KUBECONFIG=/var/lib/trireme/server/kubeconfig";
     ensure!(
@@ -139,7 +146,7 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
     );
 
     let certificates = read("operations/certificates.md")?;
-    runner.run_blocks(&certificates.part("Check certificate expiry")?)?;
+    runner.run_blocks(&certificates.section("Check certificate expiry")?)?;
     let copy = runner
         .rack
         .run("s2", "cat /var/lib/trireme/server/kubeconfig")?;
@@ -152,10 +159,10 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
     std::fs::write(&kubeconfig, &copy)?;
     let kubectl = Kubectl::new("1.37", &kubeconfig, scratch.path())?;
     kubectl.account_with_secret("robot")?;
-    let (given, _) = eventually("the token Secret is populated", TIMEOUT, || {
+    let (initial, _) = eventually("the token Secret is populated", TIMEOUT, || {
         secret(&kubectl)
     })?;
-    for (step, block) in certificates.part("CA rotation")?.iter().enumerate() {
+    for (step, block) in certificates.section("CA rotation")?.iter().enumerate() {
         runner.run_block(block)?;
         runner.wait_until_healthy(
             &format!("the cluster is healthy after CA rotation step {step}"),
@@ -164,7 +171,7 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
         if step == 0 {
             eventually("the token Secret has the new CA", TIMEOUT, || {
                 let now = secret(&kubectl)?;
-                ensure!(now.0 == given.0 && now.1 != given.1, "{now:?}");
+                ensure!(now.0 == initial.0 && now.1 != initial.1, "{now:?}");
                 Ok(())
             })?;
         }
@@ -175,16 +182,16 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
             old(runner)
         );
     }
-    runner.run_blocks(&read("operations/troubleshooting.md")?.part("Full disk")?)?;
+    runner.run_blocks(&read("operations/troubleshooting.md")?.section("Full disk")?)?;
     let secrets = read("security/encryption-at-rest.md")?;
     for part in [
         "Check the encryption status",
         "Rotate the encryption key",
         "Keys in backups",
     ] {
-        runner.run_blocks(&secrets.part(part)?)?;
+        runner.run_blocks(&secrets.section(part)?)?;
     }
-    for block in read("operations/upgrades.md")?.part("Upgrade a cluster")? {
+    for block in read("operations/upgrades.md")?.section("Upgrade a cluster")? {
         for machine in &block.machines {
             let one = Block {
                 machines: vec![machine.clone()],
@@ -204,27 +211,27 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
     runner.wait_until_healthy("all machines are back", 3)?;
 
     let recovery = read("operations/backup-and-disaster-recovery.md")?;
-    runner.run_blocks(&recovery.part("Take a backup")?)?;
+    runner.run_blocks(&recovery.section("Take a backup")?)?;
     runner.rack.cut_power("s3")?;
-    runner.rack.new_disk("s3")?;
+    runner.rack.replace_disk("s3")?;
     runner.rack.power_on("s3")?;
-    runner.run_blocks(&recovery.part("Replace a server")?)?;
+    runner.run_blocks(&recovery.section("Replace a server")?)?;
     runner.wait_until_healthy("a new machine has replaced s3", 3)?;
     runner.rack.cut_power("s2")?;
     runner.rack.cut_power("s3")?;
-    runner.run_blocks(&recovery.part("Recover from quorum loss")?)?;
+    runner.run_blocks(&recovery.section("Recover from quorum loss")?)?;
     runner.wait_until_healthy("s1 runs as a single-server cluster", 1)?;
     runner.rack.run(
         "s1",
         "systemctl stop trireme-server; rm -r /var/lib/trireme/server",
     )?;
-    runner.run_blocks(&recovery.part("Restore a backup")?)?;
+    runner.run_blocks(&recovery.section("Restore a backup")?)?;
     runner.wait_until_healthy("the cluster is restored from the backup", 1)?;
 
     // Add the other servers again, then advance the clock past the one-year certificate lifetime.
-    let machines = read("getting-started/installation.md")?.part("Create the cluster")?;
+    let machines = read("getting-started/installation.md")?.section("Create the cluster")?;
     for name in ["s2", "s3"] {
-        runner.rack.new_disk(name)?;
+        runner.rack.replace_disk(name)?;
         runner.rack.power_on(name)?;
     }
     let token = "trireme token create --for server".to_owned();

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 pub struct Page {
     /// The title and command blocks of each section.
-    parts: Vec<(String, Vec<Block>)>,
+    sections: Vec<(String, Vec<Block>)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,8 +29,9 @@ impl Page {
             if let Some(title) = line.strip_prefix('#') {
                 parts.push((title.trim_matches(['#', ' ']).to_owned(), Vec::new()));
             } else if line == "```sh" {
-                let whole: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
-                let first = whole.first().copied().unwrap_or_default();
+                let block_lines: Vec<&str> =
+                    lines.by_ref().take_while(|line| *line != "```").collect();
+                let first = block_lines.first().copied().unwrap_or_default();
                 let words = first.split(|one: char| !one.is_alphanumeric());
                 let machines: Vec<String> = words
                     .filter(|word| machines.contains(word))
@@ -42,7 +43,7 @@ impl Page {
                 );
                 let block = Block {
                     machines,
-                    script: whole[1..].join("\n"),
+                    script: block_lines[1..].join("\n"),
                 };
                 parts
                     .last_mut()
@@ -51,12 +52,15 @@ impl Page {
                     .push(block);
             }
         }
-        Ok(Page { parts })
+        Ok(Page { sections: parts })
     }
 
     /// Returns the command blocks of one section.
-    pub fn part(&self, title: &str) -> Result<Vec<Block>> {
-        let found = self.parts.iter().find(|(own, _)| own == title);
+    pub fn section(&self, title: &str) -> Result<Vec<Block>> {
+        let found = self
+            .sections
+            .iter()
+            .find(|(candidate, _)| candidate == title);
         let (_, blocks) = found.with_context(|| format!("section {title:?} not found"))?;
         ensure!(!blocks.is_empty(), "section {title:?} has no commands");
         Ok(blocks.clone())

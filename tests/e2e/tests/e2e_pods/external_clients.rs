@@ -22,7 +22,7 @@ metadata: {name: balanced}
 spec: {type: LoadBalancer, externalTrafficPolicy: Local, selector: {app: balanced}, ports: [{port: 8000}]}
 ";
 
-pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
+pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&BALANCED.replace("IMAGE", image))?;
     wait_until_ready(kubectl, "balanced")?;
     for (path, expected) in [
@@ -71,7 +71,7 @@ fn input_stays_open(cluster: &Cluster) -> Result<()> {
 fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let spec = kubectl.json(&["get", "service", "balanced"])?["spec"].take();
     let (health, served) = (&spec["healthCheckNodePort"], &spec["ports"][0]["nodePort"]);
-    let expect_status = |node: &str, port: &Value, wanted: Option<u16>| {
+    let expect_status = |node: &str, port: &Value, expected: Option<u16>| {
         let machine = cluster.machine(node)?;
         let address = format!(
             "{}:{port}",
@@ -81,11 +81,11 @@ fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         );
         let address: SocketAddr = address.parse().context(address)?;
         eventually(
-            &format!("{address} responds with {wanted:?}"),
+            &format!("{address} responds with {expected:?}"),
             TIMEOUT,
             || {
                 let status = http::get(address, node, "/version", &[]).map(|it| it.status);
-                ensure!(status.as_ref().ok() == wanted.as_ref(), "{status:?}");
+                ensure!(status.as_ref().ok() == expected.as_ref(), "{status:?}");
                 Ok(())
             },
         )
@@ -94,7 +94,7 @@ fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     expect_status("node-2", health, Some(503))?;
     expect_status("node-1", served, Some(200))?;
     let port = format!("--node-port={health}");
-    let take = [
+    let create_conflicting = [
         "create",
         "service",
         "nodeport",
@@ -103,7 +103,7 @@ fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "--dry-run=server",
         &port,
     ];
-    let text = kubectl.fails(&take)?;
+    let text = kubectl.fails(&create_conflicting)?;
     ensure!(text.contains("already allocated"), "{text}");
 
     // Assign the Service to another proxy, so that the node stops serving it.
@@ -116,7 +116,7 @@ fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     expect_status("node-1", served, None)?;
     expect_status("node-1", health, None)?;
 
-    let anywhere = r#"{"spec": {"externalTrafficPolicy": "Cluster"}}"#;
-    kubectl.ok(&["patch", "service", "balanced", "-p", anywhere])?;
-    kubectl.ok(&take).map(drop)
+    let cluster_policy = r#"{"spec": {"externalTrafficPolicy": "Cluster"}}"#;
+    kubectl.ok(&["patch", "service", "balanced", "-p", cluster_policy])?;
+    kubectl.ok(&create_conflicting).map(drop)
 }

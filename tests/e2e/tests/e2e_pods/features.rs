@@ -6,7 +6,7 @@ use e2e::{Cluster, Kubectl, eventually};
 
 use crate::{TIMEOUT, pod, status_column};
 
-pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
+pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     for version in e2e::kubectl::VERSIONS {
         run_and_remove(&cluster.kubectl(version)?, image)
             .with_context(|| format!("kubectl {version}"))?;
@@ -24,7 +24,7 @@ fn run_and_remove(kubectl: &Kubectl, image: &str) -> Result<()> {
         ("sleep 1; echo one; echo two", "one\ntwo\n"),
         ("cat", "given"),
     ];
-    for (command, written) in runs.into_iter().cycle().take(6) {
+    for (command, expected) in runs.into_iter().cycle().take(6) {
         let image = format!("--image={image}");
         let arguments = [
             "run",
@@ -40,12 +40,12 @@ fn run_and_remove(kubectl: &Kubectl, image: &str) -> Result<()> {
         ];
         let output = kubectl.with_input(&arguments, "given")?;
         let text = String::from_utf8_lossy(&output.stdout);
-        let printed = text
+        let actual = text
             .split("pod \"once\" deleted")
             .next()
             .unwrap_or_default();
         ensure!(
-            output.status.success() && printed == written,
+            output.status.success() && actual == expected,
             "{command:?} wrote {text:?} and {:?}",
             String::from_utf8_lossy(&output.stderr)
         );
@@ -57,8 +57,8 @@ fn wait_for_termination(kubectl: &Kubectl, name: &str) -> Result<String> {
     let mut last = String::new();
     eventually(&format!("{name} has terminated"), TIMEOUT, || {
         last = status_column(kubectl, name)?;
-        let has_ended = matches!(&*last, "Completed" | "Error" | "OOMKilled" | "AppArmor");
-        ensure!(has_ended, "{last}");
+        let has_terminated = matches!(&*last, "Completed" | "Error" | "OOMKilled" | "AppArmor");
+        ensure!(has_terminated, "{last}");
         Ok(())
     })?;
     Ok(last)
@@ -66,7 +66,7 @@ fn wait_for_termination(kubectl: &Kubectl, name: &str) -> Result<String> {
 
 /// Tests `recursiveReadOnly` with `/dev`, which has a submount.
 fn recursive_read_only(kubectl: &Kubectl, image: &str) -> Result<()> {
-    for (name, wanted, outcome) in [
+    for (name, mode, outcome) in [
         ("flat", "Disabled", "Completed"),
         ("deep", "Enabled", "Error"),
     ] {
@@ -77,12 +77,12 @@ fn recursive_read_only(kubectl: &Kubectl, image: &str) -> Result<()> {
             "  restartPolicy: Never\n  volumes: [{name: dev, hostPath: {path: /dev}}]\n",
         );
         let mount = format!(
-            "    volumeMounts: [{{name: dev, mountPath: /host, readOnly: true, recursiveReadOnly: {wanted}}}]\n"
+            "    volumeMounts: [{{name: dev, mountPath: /host, readOnly: true, recursiveReadOnly: {mode}}}]\n"
         );
         kubectl.apply(&format!("{manifest}{mount}"))?;
         let status = wait_for_termination(kubectl, name)?;
         let log = kubectl.ok(&["logs", name])?;
-        ensure!(status == outcome, "{wanted}: {status}: {log}");
+        ensure!(status == outcome, "{mode}: {status}: {log}");
         ensure!(outcome == "Completed" || log.contains("Read-only"), "{log}");
     }
     kubectl.ok(&["delete", "pod", "flat", "deep", "--now"])?;

@@ -71,11 +71,11 @@ items:
 "#;
 
 const TOKEN: &str = "stat -L -c '%a %u %g' /var/run/secrets/kubernetes.io/serviceaccount/token";
-const FILTERED: &str =
+const SECCOMP_CHECK: &str =
     "grep -c 'Seccomp:.2' /proc/self/status; unshare -U true 2>&1 | grep -c 'not permitted'";
 const MEMORY: &str = "cd /sys/fs/cgroup; cat memory.max || cat memory/memory.limit_in_bytes";
 
-pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
+pub fn check_all(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&PODS.replace("IMAGE", image))?;
     wait_until_ready(kubectl, "furnished")?;
     wait_until_ready(kubectl, "strict")?;
@@ -106,10 +106,10 @@ pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
             "1-#@!=odd",
         ),
         ("furnished", TOKEN, "640 1000 3000"),
-        ("furnished", FILTERED, "1\n1"),
+        ("furnished", SECCOMP_CHECK, "1\n1"),
         ("furnished", MEMORY, "67108864"),
         ("strict", TOKEN, "600 0 0"),
-        ("strict", FILTERED, "1\n1"),
+        ("strict", SECCOMP_CHECK, "1\n1"),
         ("strict", "stat -c %u /tools/etc/version", "0"),
         (
             "strict",

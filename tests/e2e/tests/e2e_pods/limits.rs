@@ -48,7 +48,7 @@ spec:
   containers: [{name: c, image: IMAGE, command: [sleep, '1000']}]
 ";
 
-const LATE: &str = "apiVersion: v1
+const CONFLICTING_POD: &str = "apiVersion: v1
 kind: Pod
 metadata: {name: wants-the-port}
 spec:
@@ -64,7 +64,7 @@ pub fn create_pods(kubectl: &Kubectl, image: &str) -> Result<()> {
 
 pub fn check_enforced(kubectl: &Kubectl, image: &str) -> Result<()> {
     super::wait_until_ready(kubectl, "holds-a-port")?;
-    kubectl.apply(&LATE.replace("IMAGE", image))?;
+    kubectl.apply(&CONFLICTING_POD.replace("IMAGE", image))?;
     for (pod, reason, expected) in [
         (
             "fills-its-volume",

@@ -21,16 +21,16 @@ const USER: (&str, &str) = ("rower", "three banks");
 
 #[test]
 fn pods_run_as_specified() -> Result<()> {
-    let open = Registry::start(41, None)?;
-    let closed = Registry::start(42, Some(USER))?;
-    let image = open.push_busybox("busybox", "v1", None)?;
-    let private = closed.push_busybox("private", "v1", Some(USER))?;
-    let registries = open.scratch_file(
+    let public_registry = Registry::start(41, None)?;
+    let private_registry = Registry::start(42, Some(USER))?;
+    let image = public_registry.push_busybox("busybox", "v1", None)?;
+    let private = private_registry.push_busybox("private", "v1", Some(USER))?;
+    let registries = public_registry.scratch_file(
         "both.yaml",
         &format!(
             "mirrors:\n  \"{0}\":\n    endpoint: [\"http://{0}\"]\n  \"{1}\":\n    endpoint: [\"http://{1}\"]\n  \"mirrored.example\":\n    endpoint: [\"http://{0}\"]\n",
-            open.host(),
-            closed.host()
+            public_registry.host(),
+            private_registry.host()
         ),
     )?;
     let registries = registries.to_str().context("path is not valid UTF-8")?;
@@ -40,10 +40,10 @@ fn pods_run_as_specified() -> Result<()> {
     drop_forwarded_traffic(&cluster)?;
     let all = || -> Result<()> {
         limits::create_pods(&kubectl, &image)?;
-        files::all(&kubectl, &image)?;
-        restart_rules::all(&kubectl, &image)?;
-        external_clients::all(&cluster, &kubectl, &image)?;
-        pulls(&kubectl, &image, &private, &closed.host())?;
+        files::check_all(&kubectl, &image)?;
+        restart_rules::check_all(&kubectl, &image)?;
+        external_clients::check_all(&cluster, &kubectl, &image)?;
+        pulls(&kubectl, &image, &private, &private_registry.host())?;
         shared_namespaces(&kubectl, &image)?;
         restarts_and_limits(&kubectl, &image)?;
         sysctls(&kubectl, &image)?;
@@ -56,18 +56,18 @@ fn pods_run_as_specified() -> Result<()> {
         slow_readers(&cluster, &image)?;
         names_and_services(&kubectl, &image)?;
         graceful_termination(&kubectl, &image)?;
-        features::all(&cluster, &kubectl, &image)?;
-        resizes::all(&cluster, &kubectl, &image)?;
-        userns::all(&cluster, &kubectl, &image)?;
-        static_pods::all(&cluster, &kubectl, &image)?;
+        features::check_all(&cluster, &kubectl, &image)?;
+        resizes::check_all(&cluster, &kubectl, &image)?;
+        userns::check_all(&cluster, &kubectl, &image)?;
+        static_pods::check_all(&cluster, &kubectl, &image)?;
         limits::check_enforced(&kubectl, &image)?;
         python(&kubectl)
     };
     all().with_context(|| cluster.logs())?;
     let resized = resizes::after_a_restart(&mut cluster, &kubectl, &size);
     resized.with_context(|| cluster.logs())?;
-    let alone = static_pods::without_servers(&mut cluster, &kubectl, &image, &size);
-    alone.with_context(|| cluster.logs())?;
+    let static_result = static_pods::without_servers(&mut cluster, &kubectl, &image, &size);
+    static_result.with_context(|| cluster.logs())?;
     cluster.down()
 }
 
@@ -121,7 +121,9 @@ fn status_column(kubectl: &Kubectl, pod: &str) -> Result<String> {
 
 fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()> {
     // Pull through a mirror, under a registry name that does not resolve.
-    let (_, path) = image.split_once('/').context("host/path")?;
+    let (_, path) = image
+        .split_once('/')
+        .context("image reference has no registry host")?;
     kubectl.apply(&pod(
         "mirrored",
         &format!("mirrored.example/{path}"),
@@ -617,12 +619,12 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
         "pages.default.svc.cluster.local",
         "elsewhere",
     ] {
-        eventually(&format!("http://{name}/ answers"), TIMEOUT, || get(name))?;
+        eventually(&format!("http://{name}/ responds"), TIMEOUT, || get(name))?;
     }
-    let mut seen = std::collections::BTreeSet::new();
+    let mut responders = std::collections::BTreeSet::new();
     eventually("both pods receive traffic", TIMEOUT, || {
-        seen.insert(get("pages")?.trim().to_owned());
-        ensure!(seen.len() == 2, "only {seen:?}");
+        responders.insert(get("pages")?.trim().to_owned());
+        ensure!(responders.len() == 2, "only {responders:?}");
         Ok(())
     })?;
     let addresses = kubectl.ok(&[
@@ -666,7 +668,7 @@ fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()?;
-    let mut stdout = follow.stdout.take().context("piped")?;
+    let mut stdout = follow.stdout.take().context("kubectl has no stdout pipe")?;
     // The first byte of the log shows that the trap is set and that the log is being followed.
     std::io::Read::read_exact(&mut stdout, &mut [0])?;
     kubectl.ok(&["delete", "pod", "polite"])?;
@@ -686,14 +688,14 @@ fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
     wait_until_ready(kubectl, "deaf")?;
     let begin = std::time::Instant::now();
     kubectl.ok(&["delete", "pod", "deaf"])?;
-    let took = begin.elapsed();
+    let elapsed = begin.elapsed();
     ensure!(
-        took >= Duration::from_secs(2),
-        "the pod was killed before its grace period: {took:?}"
+        elapsed >= Duration::from_secs(2),
+        "the pod was killed before its grace period: {elapsed:?}"
     );
     ensure!(
-        took < Duration::from_secs(20),
-        "the pod was killed too long after its grace period: {took:?}"
+        elapsed < Duration::from_secs(20),
+        "the pod was killed too long after its grace period: {elapsed:?}"
     );
     Ok(())
 }

@@ -41,7 +41,7 @@ spec:
     resources: {requests: {cpu: 100m}}
 ";
 
-pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
+pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&PODS.replace("IMAGE", image))?;
     wait_until_ready(kubectl, "grows")?;
     wait_until_ready(kubectl, "holds-room")?;
@@ -218,7 +218,7 @@ fn insufficient_capacity(kubectl: &Kubectl) -> Result<()> {
     let node = kubectl.json(&["get", "node", "node-2"])?;
     let cpus = node["status"]["allocatable"]["cpu"]
         .as_str()
-        .context("cpu")?;
+        .context("the node has no allocatable CPU")?;
     let milli: u64 = match cpus.strip_suffix('m') {
         Some(milli) => milli.parse()?,
         None => cpus.parse::<u64>()? * 1000,

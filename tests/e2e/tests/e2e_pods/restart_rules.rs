@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::{TIMEOUT, pod};
 
 /// A pod whose main container fails until its init container has run twice.
-const RULED: &str = "apiVersion: v1
+const POD_WITH_RULES: &str = "apiVersion: v1
 kind: Pod
 metadata: {name: ruled}
 spec:
@@ -25,8 +25,8 @@ spec:
     restartPolicyRules: [{action: RestartAllContainers, exitCodes: {operator: In, values: [88]}}]
 ";
 
-pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
-    kubectl.apply(&RULED.replace("IMAGE", image))?;
+pub fn check_all(kubectl: &Kubectl, image: &str) -> Result<()> {
+    kubectl.apply(&POD_WITH_RULES.replace("IMAGE", image))?;
     let change = |spec: Value| {
         kubectl.ok(&[
             "patch",

@@ -24,7 +24,7 @@ fn manifest(name: &str, image: &str, message: &str) -> String {
     pod(name, image, &format!("echo {message}; sleep 1000"), grace)
 }
 
-pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
+pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let (manifests, _) = directories(cluster)?;
     let file = manifests.join("static.yaml");
     std::fs::write(&file, manifest("static", image, "first"))?;
@@ -51,8 +51,8 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
         let kubectl = cluster.kubectl(version)?;
         ensure!(kubectl.ok(&["logs", NAME])? == "first\n");
         ensure!(kubectl.ok(&["exec", NAME, "--", "hostname"])?.trim() == NAME);
-        let told = kubectl.ok(&["describe", "pod", NAME])?;
-        ensure!(told.contains("Started container main"), "{told}");
+        let output = kubectl.ok(&["describe", "pod", NAME])?;
+        ensure!(output.contains("Started container main"), "{output}");
     }
 
     // Deleting through the API removes only the mirror pod.
@@ -70,8 +70,8 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
 
     // Save as UTF-16 with CRLF line endings, as a Windows editor would.
     let text = format!("\u{feff}{}", manifest("static", image, "second")).replace('\n', "\r\n");
-    let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    std::fs::write(&file, wide)?;
+    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    std::fs::write(&file, utf16)?;
     eventually("the updated manifest runs", TIMEOUT, || {
         let log = kubectl.ok(&["logs", NAME])?;
         ensure!(log == "second\n", "{log}");
@@ -93,8 +93,8 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     std::fs::remove_file(manifests.join("broken.yaml"))?;
     std::fs::remove_file(&file)?;
     eventually("the pod is deleted with its manifest", TIMEOUT, || {
-        let told = kubectl.fails(&["get", "pod", NAME])?;
-        ensure!(told.contains("NotFound"), "{told}");
+        let output = kubectl.fails(&["get", "pod", NAME])?;
+        ensure!(output.contains("NotFound"), "{output}");
         Ok(())
     })?;
     Ok(())
@@ -123,7 +123,7 @@ pub fn without_servers(
     let server = Pid::from_raw(cluster.pid_of("server-1")?);
     let agent = Pid::from_raw(cluster.pid_of("node-1")?);
     kill(server, Signal::SIGSTOP)?;
-    let alone = || -> Result<()> {
+    let while_server_paused = || -> Result<()> {
         std::fs::write(
             manifests.join("early.yaml"),
             manifest("early", image, "early"),
@@ -143,10 +143,10 @@ pub fn without_servers(
         std::fs::write(manifests.join("late.yaml"), manifest("late", image, "late"))?;
         Ok(())
     };
-    let done = alone();
-    let begun = std::thread::scope(|scope| {
+    let done = while_server_paused();
+    let pod_started = std::thread::scope(|scope| {
         let started = scope.spawn(|| cluster.start(arguments));
-        let begun = done.and_then(|()| {
+        let pod_started = done.and_then(|()| {
             eventually(
                 "the static pod starts after the agent restart",
                 TIMEOUT,
@@ -158,9 +158,9 @@ pub fn without_servers(
         started
             .join()
             .map_err(|_| anyhow::anyhow!("the cluster start thread panicked"))??;
-        begun
+        pod_started
     });
-    begun?;
+    pod_started?;
     wait_until_ready(kubectl, "late-node-1")?;
     std::fs::remove_file(manifests.join("late.yaml"))?;
     Ok(())

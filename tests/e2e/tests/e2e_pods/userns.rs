@@ -47,7 +47,7 @@ metadata: {name: own-users}
 spec: {selector: {app: own-users}, ports: [{port: 80}]}
 ";
 
-pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
+pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let nodes = kubectl.json(&["get", "nodes"])?;
     let features = &nodes["items"][0]["status"]["runtimeHandlers"][0]["features"];
     kubectl.apply(&PODS.replace("IMAGE", image))?;

@@ -23,19 +23,21 @@ fn scratch() -> Result<tempfile::TempDir> {
     Ok(builder.prefix("trireme-e2e-").tempdir_in("/var/tmp")?)
 }
 
-/// A recorded store is opened by the current binary, then by the released one, then by the current one again. Each must
-/// find all objects, including those that the others wrote.
+/// Opens a store that a release recorded with the current binary, then with the released binary, then with the current
+/// binary again. Each must find all objects, including those that the others wrote.
 #[test]
 fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
     for commit in [FIRST, LATEST] {
         let scratch = scratch()?;
-        let shows = "that the released store opens";
-        let Some(stored) = release::store(commit, &scratch.path().join("cluster"), shows)? else {
+        let check_name = "that the released store opens";
+        let Some(stored) = release::store(commit, &scratch.path().join("cluster"), check_name)?
+        else {
             continue;
         };
-        let shows = "that the released binary reopens a store that the current one has written";
+        let check_name =
+            "that the released binary reopens a store that the current one has written";
         let mut binaries = vec![("current", trireme()?)];
-        if let Some(released) = release::program(commit, scratch.path(), shows)? {
+        if let Some(released) = release::program(commit, scratch.path(), check_name)? {
             binaries.extend([(commit, released), ("current", trireme()?)]);
         }
         // The store has fixed machine addresses, which other clusters on this host may be using.
@@ -48,10 +50,11 @@ fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
 
 #[test]
 fn recorded_backup_restores_completely() -> Result<()> {
-    let shows = "that the released backup restores";
-    let backup =
-        release::find(LATEST, "cluster.backup", shows).context("the recorded backup is missing")?;
-    let stored = release::objects(LATEST, shows)?.context("the recorded object list is missing")?;
+    let check_name = "that the released backup restores";
+    let backup = release::find(LATEST, "cluster.backup", check_name)
+        .context("the recorded backup is missing")?;
+    let stored =
+        release::objects(LATEST, check_name)?.context("the recorded object list is missing")?;
     let scratch = scratch()?;
     isolation::in_private_network(|| recorded::restore(&backup, stored, scratch.path()))
 }
@@ -61,10 +64,11 @@ fn recorded_backup_restores_completely() -> Result<()> {
 /// restarted.
 #[test]
 fn rolling_upgrade_and_rollback_in_every_order() -> Result<()> {
-    let shows = "that servers of both versions form one cluster and can be replaced in every order";
+    let check_name =
+        "that servers of both versions form one cluster and can be replaced in every order";
     MixedCluster::run(
         FIRST,
-        shows,
+        check_name,
         &["--servers", "3", "--nodes", "1"],
         rolling::in_every_order,
     )
@@ -74,21 +78,21 @@ fn rolling_upgrade_and_rollback_in_every_order() -> Result<()> {
 #[test]
 #[ignore = "repeats 36 restarts with another release; scripts/test.sh long runs it"]
 fn rolling_upgrade_and_rollback_from_latest_release() -> Result<()> {
-    let shows = "that servers of the latest release and of this build form one cluster";
+    let check_name = "that servers of the latest release and of this build form one cluster";
     let size = ["--servers", "3", "--nodes", "1"];
-    MixedCluster::run(LATEST, shows, &size, rolling::in_every_order)
+    MixedCluster::run(LATEST, check_name, &size, rolling::in_every_order)
 }
 
 /// A server that is behind the compacted log receives a snapshot from a server of the other version.
 #[test]
 #[ignore = "writes half a gigabyte; scripts/test.sh long runs it"]
 fn snapshots_install_across_versions() -> Result<()> {
-    let shows = "that each version can install the other's snapshots";
+    let check_name = "that each version can install the other's snapshots";
     MixedCluster::run(
         FIRST,
-        shows,
+        check_name,
         &["--servers", "3", "--nodes", "0"],
-        snapshots::both_ways,
+        snapshots::in_both_directions,
     )
 }
 
@@ -103,15 +107,15 @@ struct MixedCluster<'a> {
 
 impl MixedCluster<'_> {
     /// Starts the cluster, runs `test` and stops the cluster. If the released binary is missing, reports that the check
-    /// described by `shows` is skipped.
+    /// described by `check_name` is skipped.
     fn run(
         commit: &str,
-        shows: &str,
+        check_name: &str,
         size: &[&str],
         test: fn(&MixedCluster) -> Result<()>,
     ) -> Result<()> {
         let scratch = scratch()?;
-        let Some(released) = release::program(commit, scratch.path(), shows)? else {
+        let Some(released) = release::program(commit, scratch.path(), check_name)? else {
             return Ok(());
         };
         let mut cluster = Cluster::unstarted(scratch);

@@ -20,8 +20,8 @@ pub fn open(
 ) -> Result<()> {
     let recorded = stored.len();
     let mut expected: BTreeSet<StoredObject> = stored.into_iter().collect();
-    for (turn, (name, program)) in binaries.iter().enumerate() {
-        if turn > 0 {
+    for (round, (name, program)) in binaries.iter().enumerate() {
+        if round > 0 {
             cluster.stop_all()?;
         }
         cluster.start_with_binary(program, &["--no-sample"])?;
@@ -33,7 +33,7 @@ pub fn open(
             cluster.up_took.as_secs_f64(),
             expected.len()
         );
-        change(&kubectl, turn, &mut expected)
+        change(&kubectl, round, &mut expected)
             .with_context(|| format!("failed to write with {name}"))?;
         expect_objects(&kubectl, &expected)
             .with_context(|| format!("after writing with {name}"))?;
@@ -79,31 +79,31 @@ fn expect_objects(kubectl: &Kubectl, expected: &BTreeSet<StoredObject>) -> Resul
 }
 
 /// Creates two objects, updates three and deletes one.
-fn change(kubectl: &Kubectl, turn: usize, expected: &mut BTreeSet<StoredObject>) -> Result<()> {
+fn change(kubectl: &Kubectl, round: usize, expected: &mut BTreeSet<StoredObject>) -> Result<()> {
     for number in 0..2 {
-        let fresh = format!("fresh-{turn}-{number}");
+        let fresh = format!("fresh-{round}-{number}");
         let created = kubectl.json(&["create", "configmap", &fresh, "--from-literal=by=us"])?;
         expected.insert(StoredObject::of(&created));
     }
-    let turn = turn.to_string();
+    let round = round.to_string();
     for kind in ["ConfigMap", "Deployment", "Service"] {
         let object = expected.iter().rfind(|object| object.kind == kind);
         let object = object.with_context(|| format!("no {kind} to update"))?;
-        let note = format!("turn={turn}");
+        let note = format!("turn={round}");
         let target = ["-n", &object.namespace, kind, &object.name, &note];
         let annotated = kubectl.json(&[&["annotate", "--overwrite"][..], &target].concat())?;
         ensure!(
-            annotated["metadata"]["annotations"]["turn"] == *turn,
+            annotated["metadata"]["annotations"]["turn"] == *round,
             "{annotated}"
         );
     }
-    // A recorded ConfigMap if the release has some to spare, otherwise the oldest one created above.
-    let named = |prefix| expected.iter().find(|it| it.name.starts_with(prefix));
-    let oldest = named("kept-1").or_else(|| named("fresh-"));
+    // Delete a recorded ConfigMap if the recorded store has a spare one, and otherwise the oldest one created above.
+    let with_prefix = |prefix| expected.iter().find(|it| it.name.starts_with(prefix));
+    let oldest = with_prefix("kept-1").or_else(|| with_prefix("fresh-"));
     let oldest = oldest.context("no ConfigMap to delete")?.clone();
     kubectl.ok(&["delete", "configmap", &oldest.name])?;
     expected.remove(&oldest);
-    let gone = kubectl.fails(&["get", "configmap", &oldest.name])?;
-    ensure!(gone.contains("NotFound"), "{gone}");
+    let error = kubectl.fails(&["get", "configmap", &oldest.name])?;
+    ensure!(error.contains("NotFound"), "{error}");
     Ok(())
 }

@@ -31,14 +31,14 @@ const WRITE_PAUSE: Duration = Duration::from_millis(5);
 const MAX_MEDIAN_STALL: Duration = Duration::from_secs(1);
 /// Limit for the longest write stall: a few elections on a loaded host.
 const MAX_STALL: Duration = Duration::from_secs(5);
-/// Extra stall allowed for the released binary. On SIGTERM it stops receiving from its peers immediately, so its
-/// in-flight writes wait this long.
+/// Extra write stall allowed when a released server is stopped. On SIGTERM it immediately stops receiving from its
+/// peers, so its in-flight writes wait for this whole drain period.
 const RELEASED_DRAIN: Duration = Duration::from_secs(3);
 
 /// One server replacement: how the process was stopped, and the effect on clients.
 struct Replacement {
-    how: StopMode,
-    took: Duration,
+    stop_mode: StopMode,
+    duration: Duration,
     longest_wait: Duration,
 }
 
@@ -90,11 +90,11 @@ impl MixedCluster<'_> {
         let mut replaced = Vec::new();
         for (number, order) in ORDERS.iter().enumerate() {
             // After the first order, use SIGKILL. It is faster, and also tests upgrading after a crash.
-            let how = match number {
+            let stop_mode = match number {
                 0 => StopMode::ReleasedTerminated,
                 _ => StopMode::ReleasedKilled,
             };
-            self.replace_all(how, order, &writers, &mut replaced)?;
+            self.replace_all(stop_mode, order, &writers, &mut replaced)?;
             if number == 0 {
                 self.replace_agent("released", "current", &self.current)?;
                 self.rejoin_wiped_server("the released binary", self.released, &self.current)?;
@@ -121,12 +121,12 @@ impl MixedCluster<'_> {
     /// Replaces each server with the other binary. `order` indexes the current leader and followers.
     fn replace_all(
         &self,
-        how: StopMode,
+        stop_mode: StopMode,
         order: &[usize; 3],
         writers: &[Writer],
         replaced: &mut Vec<Replacement>,
     ) -> Result<()> {
-        let (program, signal) = match how {
+        let (program, signal) = match stop_mode {
             StopMode::CurrentTerminated => (self.released, Signal::SIGTERM),
             StopMode::ReleasedTerminated => (&*self.current, Signal::SIGTERM),
             StopMode::ReleasedKilled => (&*self.current, Signal::SIGKILL),
@@ -143,8 +143,8 @@ impl MixedCluster<'_> {
                 .iter()
                 .map(|writer| writer.longest_wait_since(begin));
             replaced.push(Replacement {
-                how,
-                took: begin.elapsed(),
+                stop_mode,
+                duration: begin.elapsed(),
                 longest_wait: waits.max().unwrap_or_default(),
             });
         }
@@ -153,7 +153,7 @@ impl MixedCluster<'_> {
 
     /// Wipes a server and rejoins it with `program` while all other servers run `others`. Then switches it to `others`
     /// too.
-    fn rejoin_wiped_server(&self, what: &str, program: &Path, others: &Path) -> Result<()> {
+    fn rejoin_wiped_server(&self, description: &str, program: &Path, others: &Path) -> Result<()> {
         let begin = Instant::now();
         // Pick a server that is neither the leader nor the bootstrap server.
         let mut names = self.servers.leader_first()?;
@@ -164,12 +164,12 @@ impl MixedCluster<'_> {
         std::fs::remove_dir_all(self.cluster.data().join(name))?;
         self.servers
             .wait_until_serving(self.cluster.start_machine(name, program, &args)?)?;
-        let entered = begin.elapsed();
+        let join_time = begin.elapsed();
         self.servers
             .wait_until_serving(self.cluster.replace(name, others, Signal::SIGKILL)?)?;
         println!(
-            "a wiped server with {what} joined servers of the other version after {:.1} s",
-            entered.as_secs_f64()
+            "a wiped server with {description} joined servers of the other version after {:.1} s",
+            join_time.as_secs_f64()
         );
         Ok(())
     }
@@ -213,24 +213,29 @@ impl MixedCluster<'_> {
         let writes: Vec<watch::Write> = all.collect();
         let mut newest: BTreeMap<String, u64> = BTreeMap::new();
         for write in &writes {
-            let held = newest.entry(write.key.clone()).or_default();
-            *held = write.revision.max(*held);
+            let stored = newest.entry(write.key.clone()).or_default();
+            *stored = write.revision.max(*stored);
         }
         let list = self
             .kubectl
             .json(&["-n", NAMESPACE, "get", "configmaps", "-l", "writer"])?;
-        let mut held = BTreeMap::new();
+        let mut stored = BTreeMap::new();
         for object in list["items"].as_array().context("response has no items")? {
             let metadata = &object["metadata"];
-            let text = |value: &Value| value.as_str().map(str::to_owned).context("text");
+            let text = |value: &Value| {
+                value
+                    .as_str()
+                    .map(str::to_owned)
+                    .context("metadata field is not a string")
+            };
             let revision: u64 = text(&metadata["resourceVersion"])?.parse()?;
-            held.insert(text(&metadata["name"])?, revision);
+            stored.insert(text(&metadata["name"])?, revision);
         }
-        durability::check_newest(&newest, &held)?;
+        durability::check_newest(&newest, &stored)?;
         ensure!(
-            newest.len() == held.len(),
+            newest.len() == stored.len(),
             "found {} unexpected objects",
-            held.len() - newest.len()
+            stored.len() - newest.len()
         );
         let mut sessions = 0;
         let count = watches.len();
@@ -252,7 +257,7 @@ impl MixedCluster<'_> {
 }
 
 fn check_write_stalls(replaced: &[Replacement]) -> Result<()> {
-    for (how, what, allowed) in [
+    for (stop_mode, description, allowed) in [
         (
             StopMode::ReleasedTerminated,
             "released servers stopped with SIGTERM",
@@ -269,17 +274,17 @@ fn check_write_stalls(replaced: &[Replacement]) -> Result<()> {
             Duration::ZERO,
         ),
     ] {
-        let of_it = replaced.iter().filter(|one| one.how == how);
+        let matching = replaced.iter().filter(|one| one.stop_mode == stop_mode);
         let median = |mut times: Vec<Duration>| {
             times.sort();
             (times[times.len() / 2], times[times.len() - 1])
         };
-        let (took, _) = median(of_it.clone().map(|one| one.took).collect());
-        let (wait, longest) = median(of_it.clone().map(|one| one.longest_wait).collect());
+        let (duration, _) = median(matching.clone().map(|one| one.duration).collect());
+        let (wait, longest) = median(matching.clone().map(|one| one.longest_wait).collect());
         println!(
-            "{} {what}: the replacement served after {took:.2?} (median); longest write stall: median {wait:.2?}, \
+            "{} {description}: the replacement served after {duration:.2?} (median); longest write stall: median {wait:.2?}, \
              max {longest:.2?}",
-            of_it.count()
+            matching.count()
         );
         ensure!(
             wait <= MAX_MEDIAN_STALL + allowed && longest <= MAX_STALL + allowed,
@@ -296,7 +301,10 @@ fn pods_of(kubectl: &Kubectl, selector: &str) -> Result<BTreeMap<String, String>
     for pod in pods["items"].as_array().context("response has no items")? {
         let mut text = pod["metadata"]["uid"].to_string();
         let containers = &pod["status"]["containerStatuses"];
-        for one in containers.as_array().context("containers")? {
+        for one in containers
+            .as_array()
+            .context("pod has no container statuses")?
+        {
             text.push_str(&format!(" {} {}", one["containerID"], one["restartCount"]));
         }
         found.insert(pod["metadata"]["name"].to_string(), text);

@@ -18,7 +18,7 @@ const WRITERS: usize = 4;
 
 const OBJECTS: &str = "/api/v1/namespaces/default/configmaps";
 
-pub fn both_ways(mixed: &MixedCluster) -> Result<()> {
+pub fn in_both_directions(mixed: &MixedCluster) -> Result<()> {
     let names = mixed.servers.leader_first()?;
     mixed.check_snapshot_install(&names[2], &mixed.current, "once")?;
     for name in &names[..2] {
@@ -69,7 +69,7 @@ impl MixedCluster<'_> {
             after != before,
             "{name} caught up from the log instead of a snapshot: column family is still {before}"
         );
-        let own = stream::at(rest, &self.address(name)?);
+        let direct = stream::at(rest, &self.address(name)?);
         for number in [0, BULK_OBJECTS / 2, BULK_OBJECTS - 1] {
             let path = format!("{OBJECTS}/{prefix}-{number}?resourceVersion=0");
             // The server may still be applying the last entries.
@@ -77,11 +77,11 @@ impl MixedCluster<'_> {
                 "the server has the objects written while it was down",
                 TIMEOUT,
                 || {
-                    let response = own.send("GET", &path, "", &[])?;
-                    let whole = response.text.len() > BULK_OBJECT_BYTES
+                    let response = direct.send("GET", &path, "", &[])?;
+                    let is_complete = response.text.len() > BULK_OBJECT_BYTES
                         && response.text.contains(&format!("0{number}\""));
                     ensure!(
-                        response.code == 200 && whole,
+                        response.code == 200 && is_complete,
                         "{path}: {:.300}",
                         response.text
                     );

@@ -6,8 +6,8 @@ use e2e::{ExternalHost, eventually};
 use crate::workshop::{TIMEOUT, Workshop};
 
 fn expect_status(workshop: &Workshop, path: &str, status: u16) -> Result<String> {
-    let what = format!("{path} responds with {status}");
-    let (body, _) = eventually(&what, TIMEOUT, || {
+    let description = format!("{path} responds with {status}");
+    let (body, _) = eventually(&description, TIMEOUT, || {
         let response = workshop.call_service_a(path, &[])?;
         ensure!(response.status == status, "{response:?}");
         Ok(response.body)
@@ -16,18 +16,18 @@ fn expect_status(workshop: &Workshop, path: &str, status: u16) -> Result<String>
 }
 
 /// Checks that all external hosts are reachable by default, and only those with a ServiceEntry under `REGISTRY_ONLY`.
-pub fn service_entry(workshop: &Workshop, outside: &ExternalHost) -> Result<()> {
+pub fn service_entry(workshop: &Workshop, external_host: &ExternalHost) -> Result<()> {
     let body = expect_status(workshop, "/call/other.example/", 200)?;
     ensure!(body == "outside as other.example\n", "{body}");
     workshop.apply("registry-only")?;
     expect_status(workshop, "/call/other.example/", 502)?;
     expect_status(workshop, "/call/api.movies.example/", 502)?;
-    let before = outside.request_count();
+    let before = external_host.request_count();
     for _ in 0..10 {
         workshop.call_service_a("/call/other.example/", &[])?;
     }
     ensure!(
-        outside.request_count() == before,
+        external_host.request_count() == before,
         "a blocked request reached the external host"
     );
     workshop.apply("service-entry")?;

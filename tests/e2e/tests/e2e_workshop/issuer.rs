@@ -23,14 +23,14 @@ pub struct Issuer {
 }
 
 impl Issuer {
-    pub fn start(outside: &ExternalHost) -> Result<Arc<Issuer>> {
+    pub fn start(external_host: &ExternalHost) -> Result<Arc<Issuer>> {
         let key = || KeyPair::generate_for(&PKCS_ED25519);
         let issuer = Arc::new(Issuer {
-            url: format!("http://{}:{PORT}", outside.address),
+            url: format!("http://{}:{PORT}", external_host.address),
             keys: [key()?, key()?],
             current: AtomicUsize::new(0),
         });
-        let (listener, serving) = (outside.listen(PORT)?, issuer.clone());
+        let (listener, serving) = (external_host.listen(PORT)?, issuer.clone());
         // The thread runs until the test process exits.
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {

@@ -96,11 +96,11 @@ fn proxy_process(workshop: &Workshop, pod: &Pod) -> Result<i32> {
         let Ok(number) = entry.file_name().to_string_lossy().parse::<i32>() else {
             continue;
         };
-        let is_there = std::fs::read_link(entry.path().join("ns/net"))
+        let in_namespace = std::fs::read_link(entry.path().join("ns/net"))
             .is_ok_and(|link| link.to_string_lossy() == namespace);
         let command = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
         let command = String::from_utf8_lossy(&command).replace('\0', " ");
-        if is_there && (command.contains(" proxy") || command.contains("trireme-proxy")) {
+        if in_namespace && (command.contains(" proxy") || command.contains("trireme-proxy")) {
             return Ok(number);
         }
     }
@@ -134,7 +134,7 @@ pub fn proxy_crash(workshop: &Workshop) -> Result<()> {
 /// Sends requests continuously while `change` runs, and checks that all succeed.
 fn under_load(
     workshop: &Workshop,
-    what: &str,
+    description: &str,
     call: impl Fn() -> Result<Response> + Sync,
     change: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
@@ -145,7 +145,7 @@ fn under_load(
             outcomes.push(match call() {
                 Ok(Response { status, body, .. }) => RequestOutcome::Responded { status, body },
                 Err(error) => {
-                    println!("workshop: {what}: no response: {error:#}");
+                    println!("workshop: {description}: no response: {error:#}");
                     RequestOutcome::Closed
                 }
             });
@@ -162,15 +162,18 @@ fn under_load(
         }
         changed.map(|()| outcomes)
     })?;
-    println!("workshop: {what} under load: {} requests", outcomes.len());
-    ensure!(
-        outcomes.len() > 100,
-        "{what}: only {} requests were sent",
+    println!(
+        "workshop: {description} under load: {} requests",
         outcomes.len()
     );
-    traffic::check_undisturbed(&outcomes).with_context(|| {
+    ensure!(
+        outcomes.len() > 100,
+        "{description}: only {} requests were sent",
+        outcomes.len()
+    );
+    traffic::check_all_succeeded(&outcomes).with_context(|| {
         let pods = workshop.kubectl.ok(&["get", "pods"]).unwrap_or_default();
-        format!("{what} under load; {pods}")
+        format!("{description} under load; {pods}")
     })
 }
 
@@ -242,8 +245,8 @@ pub fn control_plane_loss(workshop: &mut Workshop, arguments: &[&str]) -> Result
         !counts.contains_key("v3") && counts.values().sum::<usize>() == 200,
         "{counts:?}"
     );
-    let entered = workshop.repeat(100, || Ok(workshop.via_gateway(HOST, "/", &[])?.status))?;
-    ensure!(entered.iter().all(|status| *status == 200), "{entered:?}");
+    let statuses = workshop.repeat(100, || Ok(workshop.via_gateway(HOST, "/", &[])?.status))?;
+    ensure!(statuses.iter().all(|status| *status == 200), "{statuses:?}");
     workshop.cluster.start(arguments)?;
     // New changes are applied again after the restart.
     workshop.apply("subsets")?;

@@ -23,8 +23,8 @@ const ZONE: &str = "example";
 
 #[test]
 fn workshop_exercises_work() -> Result<()> {
-    let outside = ExternalHost::start(61, ZONE)?;
-    let issuer = issuer::Issuer::start(&outside)?;
+    let external_host = ExternalHost::start(61, ZONE)?;
+    let issuer = issuer::Issuer::start(&external_host)?;
     let registry = Registry::start(61, None)?;
     let busybox = registry.push_busybox("busybox", "v1", None)?;
     let registries = registry.scratch_file(
@@ -34,7 +34,10 @@ fn workshop_exercises_work() -> Result<()> {
             registry.host()
         ),
     )?;
-    let (registries, resolv_conf) = (registries.display().to_string(), outside.resolv_conf()?);
+    let (registries, resolv_conf) = (
+        registries.display().to_string(),
+        external_host.resolv_conf()?,
+    );
     let resolv_conf = resolv_conf.display().to_string();
     let arguments = [
         "--servers",
@@ -74,7 +77,7 @@ fn workshop_exercises_work() -> Result<()> {
         part("gateway", &mut || traffic::gateway(all));
         part("split", &mut || traffic::split(all));
         part("subsets and headers", &mut || traffic::subsets(all));
-        part("routes to nowhere", &mut || {
+        part("unresolved destinations", &mut || {
             traffic::unresolved_destinations(all)
         });
         part("timeout", &mut || resiliency::timeout(all));
@@ -83,7 +86,7 @@ fn workshop_exercises_work() -> Result<()> {
         part("abort", &mut || resiliency::abort(all));
         part("circuit breaker", &mut || resiliency::circuit_breaker(all));
         part("service entry", &mut || {
-            egress::service_entry(all, &outside)
+            egress::service_entry(all, &external_host)
         });
         part("sidecar", &mut || egress::sidecar(all));
         part("telemetry", &mut || telemetry::metrics_and_logs(all));
@@ -93,7 +96,9 @@ fn workshop_exercises_work() -> Result<()> {
             security::exercise(all, &issuer)
         });
         part("certificates", &mut || security::certificates(all));
-        part("tokens and judges", &mut || security::tokens(all, &issuer));
+        part("tokens and external authorization", &mut || {
+            security::tokens(all, &issuer)
+        });
         part("telemetry overrides", &mut || telemetry::overrides(all));
         part("gateway api", &mut || traffic::gateway_api(all));
         part("job", &mut || lifecycle::job(all, &busybox));

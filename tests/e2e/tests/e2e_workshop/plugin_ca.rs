@@ -22,7 +22,8 @@ const FILES: [&str; 4] = [
     "root-cert.pem",
     "cert-chain.pem",
 ];
-/// Verifies against the root only, so the workload must present the intermediate itself.
+/// Command that verifies a workload's certificate chain. It trusts only the root, so the workload must present the
+/// intermediate CA itself.
 const VERIFY: &str =
     "openssl verify -no-CApath -no-CAstore -CAfile root-cert.pem -untrusted shown.pem shown.pem";
 
@@ -81,28 +82,28 @@ pub fn migrate_to_external_ca(workshop: &Workshop) -> Result<()> {
     let mut create = vec!["create", "secret", "generic", "cacerts"];
     create.extend(files.iter().map(String::as_str));
     in_mesh(&create)?;
-    let mut lost = Vec::new();
+    let mut failures = Vec::new();
     for pod in &pods {
         // The new CA starts signing after a minute.
         eventually(
             &format!("{pod} has a certificate from the external CA"),
             5 * TIMEOUT,
             || {
-                lost.extend(workshop.versions(4).err());
+                failures.extend(workshop.versions(4).err());
                 save_chain_of(pod)?;
                 shell(folder, VERIFY)
             },
         )?;
     }
 
-    let released = r#"{"metadata":{"finalizers":null}}"#;
+    let remove_finalizers = r#"{"metadata":{"finalizers":null}}"#;
     in_mesh(&[
         "patch",
         "secret",
         "istio-ca-secret",
         "--type=merge",
         "-p",
-        released,
+        remove_finalizers,
     ])?;
     in_mesh(&["delete", "secret", "istio-ca-secret"])?;
     for pod in &pods {
@@ -116,7 +117,7 @@ pub fn migrate_to_external_ca(workshop: &Workshop) -> Result<()> {
             Ok(())
         })?;
     }
-    lost.extend(workshop.versions(40).err());
-    ensure!(lost.is_empty(), "{lost:?}");
+    failures.extend(workshop.versions(40).err());
+    ensure!(failures.is_empty(), "{failures:?}");
     Ok(())
 }

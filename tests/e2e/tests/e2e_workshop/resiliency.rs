@@ -18,16 +18,16 @@ fn timed(workshop: &Workshop, path: &str) -> Result<(Response, Duration)> {
 pub fn timeout(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("timeout")?;
-    let (took, _) = eventually("the timeout is applied", TIMEOUT, || {
-        let (response, took) = timed(workshop, "/call/service-b/delay/7000")?;
-        ensure!(response.status == 504, "{response:?} after {took:?}");
+    let (elapsed, _) = eventually("the timeout is applied", TIMEOUT, || {
+        let (response, elapsed) = timed(workshop, "/call/service-b/delay/7000")?;
+        ensure!(response.status == 504, "{response:?} after {elapsed:?}");
         ensure!(
             response.body.contains("upstream request timeout"),
             "{response:?}"
         );
-        Ok(took)
+        Ok(elapsed)
     })?;
-    ensure!((5.0..6.0).contains(&took.as_secs_f64()), "{took:?}");
+    ensure!((5.0..6.0).contains(&elapsed.as_secs_f64()), "{elapsed:?}");
     let caller = workshop.pod("app=service-a")?;
     workshop.wait_for_access_log(&caller, &["504", "UT"])?;
     Ok(())
@@ -39,45 +39,45 @@ pub fn retries(workshop: &Workshop) -> Result<()> {
     workshop.apply("retries")?;
     let server = workshop.pod("app=hello,version=v1")?;
     let line = "GET /status/503 503 ";
-    let seen = || -> Result<usize> {
+    let logged_attempts = || -> Result<usize> {
         let log = workshop.log(&server, "hello")?;
         Ok(log.lines().filter(|one| one.starts_with(line)).count())
     };
     eventually("the retry policy is applied", TIMEOUT, || {
-        let before = seen()?;
+        let before = logged_attempts()?;
         let response = workshop.call_service_a("/call/service-b/status/503", &[])?;
         ensure!(response.status == 503, "{response:?}");
         let mut count = 0;
         eventually("four attempts are logged", Duration::from_secs(2), || {
-            count = seen()? - before;
+            count = logged_attempts()? - before;
             ensure!(count == 4, "{count} attempts");
             Ok(())
         })
     })?;
     let caller = workshop.pod("app=service-a")?;
     workshop.wait_for_access_log(&caller, &["/status/503", "URX"])?;
-    let (response, took) = timed(workshop, "/call/service-b/delay/20000")?;
+    let (response, elapsed) = timed(workshop, "/call/service-b/delay/20000")?;
     ensure!(response.status == 504, "{response:?}");
-    ensure!((12.0..14.5).contains(&took.as_secs_f64()), "{took:?}");
+    ensure!((12.0..14.5).contains(&elapsed.as_secs_f64()), "{elapsed:?}");
     Ok(())
 }
 
 /// Checks that half of the requests are delayed by two seconds.
 pub fn delay(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
-    let printed = workshop.apply("delay")?;
+    let output = workshop.apply("delay")?;
     ensure!(
-        printed.contains("Warning"),
-        "expected a warning about the deprecated field: {printed}"
+        output.contains("Warning"),
+        "expected a warning about the deprecated field: {output}"
     );
     let delayed = || -> Result<bool> {
-        let (response, took) = timed(workshop, "/call/service-b/")?;
+        let (response, elapsed) = timed(workshop, "/call/service-b/")?;
         ensure!(response.status == 200, "{response:?}");
         ensure!(
-            took < Duration::from_millis(900) || took >= Duration::from_millis(1990),
-            "latency {took:?} is neither undelayed nor fully delayed"
+            elapsed < Duration::from_millis(900) || elapsed >= Duration::from_millis(1990),
+            "latency {elapsed:?} is neither undelayed nor fully delayed"
         );
-        Ok(took >= Duration::from_millis(1990))
+        Ok(elapsed >= Duration::from_millis(1990))
     };
     eventually("the delay is applied", TIMEOUT, || {
         ensure!(delayed()?, "not delayed");
@@ -126,11 +126,11 @@ pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
     workshop.scale("deployment-v2", 0)?;
     workshop.scale("deployment-v3", 0)?;
     let run = || -> Result<()> {
-        let printed = workshop.apply("circuit-breaker")?;
+        let output = workshop.apply("circuit-breaker")?;
         for old in ["consecutiveErrors", "tcp", "http"] {
             ensure!(
-                printed.contains(old),
-                "expected a warning about the deprecated field {old}: {printed}"
+                output.contains(old),
+                "expected a warning about the deprecated field {old}: {output}"
             );
         }
         let caller = workshop.pod("app=service-a")?;
@@ -138,8 +138,8 @@ pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
             let results = workshop.concurrently(5, 1, || {
                 workshop.call_service_a("/call/service-b/delay/1000", &[])
             })?;
-            let of = |status: u16| results.iter().filter(|one| one.status == status).count();
-            ensure!(of(200) == 2 && of(503) == 3, "{results:?}");
+            let count_of = |status: u16| results.iter().filter(|one| one.status == status).count();
+            ensure!(count_of(200) == 2 && count_of(503) == 3, "{results:?}");
             let rejected = results.into_iter().find(|one| one.status == 503);
             rejected.ok_or_else(|| anyhow::anyhow!("no request was rejected"))
         })?

@@ -20,7 +20,7 @@ pub fn identities(workshop: &Workshop) -> Result<()> {
         "plaintext must be accepted by default"
     );
 
-    let shown = Command::new("nsenter")
+    let certificate_text = Command::new("nsenter")
         .arg(format!("--net={}", workshop.node().display()))
         .args(["sh", "-c"])
         .arg(format!(
@@ -28,9 +28,9 @@ pub fn identities(workshop: &Workshop) -> Result<()> {
              | openssl x509 -noout -ext subjectAltName"
         ))
         .output()?;
-    let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
+    let certificate_text = String::from_utf8_lossy(&certificate_text.stdout).into_owned();
     let identity = "URI:spiffe://cluster.local/ns/default/sa/default";
-    ensure!(shown.contains(identity), "{shown}");
+    ensure!(certificate_text.contains(identity), "{certificate_text}");
 
     workshop.apply("strict")?;
     eventually("plaintext is rejected", TIMEOUT, || {
@@ -89,7 +89,7 @@ pub fn exercise(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
         workshop.apply("rbac-on")?;
         with(&valid, 403, "RBAC: access denied")?;
         let header = format!("authorization:{valid}");
-        let printed = workshop.trireme(&[
+        let output = workshop.trireme(&[
             "explain",
             "route",
             "--from",
@@ -100,8 +100,8 @@ pub fn exercise(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
             &header,
         ])?;
         ensure!(
-            printed.contains("=> 403") && printed.contains("ClusterRbacConfig"),
-            "{printed}"
+            output.contains("=> 403") && output.contains("ClusterRbacConfig"),
+            "{output}"
         );
         workshop.apply("role")?;
         with(&valid, 200, "hello from")?;
@@ -126,7 +126,7 @@ pub fn certificates(workshop: &Workshop) -> Result<()> {
         let line =
             format!("cat /etc/certs/cert-chain.pem | openssl x509 -text -noout | grep {grep}");
         eventually("the certificate has the expected field", TIMEOUT, || {
-            let shown = workshop.kubectl.ok(&[
+            let certificate_text = workshop.kubectl.ok(&[
                 "exec",
                 "custom",
                 "-c",
@@ -136,14 +136,14 @@ pub fn certificates(workshop: &Workshop) -> Result<()> {
                 "-c",
                 &line,
             ])?;
-            ensure!(shown.contains(expected), "{shown}");
+            ensure!(certificate_text.contains(expected), "{certificate_text}");
             Ok(())
         })?;
     }
-    let printed = workshop.trireme(&["mesh", "identity", "pod/custom"])?;
+    let output = workshop.trireme(&["mesh", "identity", "pod/custom"])?;
     ensure!(
-        printed.contains(identity) && printed.contains("trusts"),
-        "{printed}"
+        output.contains(identity) && output.contains("trusts"),
+        "{output}"
     );
     kubectl("delete pod custom --wait=false").map(drop)
 }
@@ -151,7 +151,7 @@ pub fn certificates(workshop: &Workshop) -> Result<()> {
 /// Checks JWKS discovery and key rotation, that unavailable keys fail closed and are reported, and external
 /// authorization.
 pub fn tokens(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
-    let token = |of: &str| issuer.bearer(json!({"iss": of, "sub": "annika"}));
+    let token = |issuer_url: &str| issuer.bearer(json!({"iss": issuer_url, "sub": "annika"}));
     let with = |token: &str, status, expected| {
         expect_response(
             workshop,
@@ -195,9 +195,9 @@ pub fn rotation(workshop: &Workshop) -> Result<()> {
     workshop.kubectl.apply(&rule.to_string())?;
     let pod = workshop.pod("app=service-a")?.name;
     let roots = || -> Result<Vec<Value>> {
-        let printed: Value =
+        let output: Value =
             serde_json::from_str(&workshop.trireme(&["mesh", "identity", &pod, "-o", "json"])?)?;
-        Ok(printed["roots"]
+        Ok(output["roots"]
             .as_array()
             .into_iter()
             .flatten()
@@ -214,13 +214,13 @@ pub fn rotation(workshop: &Workshop) -> Result<()> {
         "istio-ca-secret",
         "mesh.trireme.io/rotate=now",
     ])?;
-    let mut lost = Vec::new();
+    let mut failures = Vec::new();
     eventually("only the new root is trusted", 4 * TIMEOUT, || {
         let now = roots()?;
-        lost.extend(workshop.versions(4).err());
+        failures.extend(workshop.versions(4).err());
         ensure!(now.len() == 1 && now != old, "{now:?}");
         Ok(())
     })?;
-    ensure!(lost.is_empty(), "{lost:?}");
+    ensure!(failures.is_empty(), "{failures:?}");
     Ok(())
 }

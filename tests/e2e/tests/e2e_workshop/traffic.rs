@@ -28,25 +28,25 @@ pub fn split(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     for (name, first, requests) in [("split-98-2", 0.98, 1000), ("split-30-70", 0.30, 500)] {
         workshop.apply(name)?;
-        // The split is applied once a batch of responses fits it. Before that, v3 serves a third of the requests, or
-        // the previous split's share is far off.
+        // Treat the split as applied once a batch of responses roughly matches it. Until then, either v3 still serves a
+        // third of the requests or the shares are those of the previous split, which differ clearly.
         eventually(&format!("{name} is applied"), TIMEOUT, || {
             let counts = workshop.versions(40)?;
-            let of = |version: &str| counts.get(version).copied().unwrap_or(0);
+            let count_of = |version: &str| counts.get(version).copied().unwrap_or(0);
             let fits = if first > 0.5 {
-                of("v1") >= 32
+                count_of("v1") >= 32
             } else {
-                of("v2") >= 16
+                count_of("v2") >= 16
             };
-            ensure!(of("v3") == 0 && fits, "{counts:?}");
+            ensure!(count_of("v3") == 0 && fits, "{counts:?}");
             Ok(())
         })?;
         let counts = workshop.versions(requests)?;
-        let of = |version: &str| counts.get(version).copied().unwrap_or(0);
-        let distance = chi_squared(&[(of("v1"), first), (of("v2"), 1.0 - first)]);
+        let count_of = |version: &str| counts.get(version).copied().unwrap_or(0);
+        let distance = chi_squared(&[(count_of("v1"), first), (count_of("v2"), 1.0 - first)]);
         println!("workshop: {name}: {counts:?}, chi-squared {distance:.2}");
         ensure!(
-            of("v3") == 0 && distance < CHI_SQUARED_BOUND,
+            count_of("v3") == 0 && distance < CHI_SQUARED_BOUND,
             "{name}: {counts:?}, chi-squared {distance:.2}"
         );
     }
@@ -92,10 +92,10 @@ pub fn subsets(workshop: &Workshop) -> Result<()> {
 /// as an event.
 pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
-    let printed = workshop.apply("nowhere")?;
+    let output = workshop.apply("nowhere")?;
     ensure!(
-        printed.contains("Warning") && printed.contains("ghost"),
-        "expected a warning from kubectl: {printed}"
+        output.contains("Warning") && output.contains("ghost"),
+        "expected a warning from kubectl: {output}"
     );
     let get = ["get", "virtualservice", "service-b"];
     let condition = || -> Result<(String, String)> {
@@ -176,10 +176,10 @@ pub fn gateway_api(workshop: &Workshop) -> Result<()> {
             )?;
         }
         ensure!(workshop.via_gateway(HOST, "/headers", &[])?.status == 200);
-        let named = workshop.kubectl.ok(&["get", "gateway", "-o", "name"])?;
+        let names = workshop.kubectl.ok(&["get", "gateway", "-o", "name"])?;
         ensure!(
-            named.trim() == "gateway.networking.istio.io/gateway",
-            "{named}"
+            names.trim() == "gateway.networking.istio.io/gateway",
+            "{names}"
         );
         Ok(())
     })?;

@@ -155,11 +155,11 @@ impl Workshop {
             let object = self.kubectl.json(&get)?;
             let (spec, status) = (&object["spec"], &object["status"]);
             let number = |value: &Value| value.as_u64().unwrap_or(0);
-            let wanted = number(&spec["replicas"]);
+            let desired = number(&spec["replicas"]);
             ensure!(
                 status["observedGeneration"] == object["metadata"]["generation"]
-                    && number(&status["availableReplicas"]) == wanted
-                    && number(&status["replicas"]) == wanted,
+                    && number(&status["availableReplicas"]) == desired
+                    && number(&status["replicas"]) == desired,
                 "{status}{}",
                 self.describe(namespace)
             );
@@ -298,10 +298,10 @@ impl Workshop {
         self.kubectl.ok(&["logs", &pod.name, "-c", container])
     }
 
-    /// Waits for a line in the sidecar's access log that contains all of `words`, and returns it.
+    /// Waits for a line in the sidecar's access log that contains all of the given strings, and returns it.
     pub fn wait_for_access_log(&self, pod: &Pod, words: &[&str]) -> Result<String> {
-        let what = format!("the sidecar of {} logs {words:?}", pod.name);
-        let (line, _) = eventually(&what, TIMEOUT, || {
+        let description = format!("the sidecar of {} logs {words:?}", pod.name);
+        let (line, _) = eventually(&description, TIMEOUT, || {
             let log = self.log(pod, "istio-proxy")?;
             let mut lines = log.lines();
             let found = lines.find(|line| words.iter().all(|word| line.contains(word)));

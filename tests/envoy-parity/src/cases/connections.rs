@@ -39,7 +39,7 @@ pub fn cases() -> Vec<Case> {
         expect_continue("100-continue", "/"),
         expect_continue("100-continue without a route", "/elsewhere"),
         cancelled(101),
-        // More streams than the rapid reset limit would allow if they were young.
+        // More streams than the rapid reset limit would allow if they were cancelled right after being opened.
         cancelled(300),
         cancelled_in_the_log(),
         certificate_rotation(),
@@ -63,7 +63,7 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// Polls `check` until it returns a value.
-pub(super) async fn until<T, F>(what: &str, check: impl Fn() -> F) -> Result<T>
+pub(super) async fn wait_until<T, F>(description: &str, check: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<Option<T>>>,
 {
@@ -75,14 +75,14 @@ where
         sleep(POLL_INTERVAL).await;
     }
     bail!(
-        "timed out after {} s waiting until {what}",
+        "timed out after {} s waiting until {description}",
         WAIT_TIMEOUT.as_secs()
     )
 }
 
 /// Waits until the requests with these numbers have reached an upstream.
 async fn wait_for_arrival(fixture: &Fixture, numbers: std::ops::Range<usize>) -> Result<()> {
-    until("the requests reach an upstream", || {
+    wait_until("the requests reach an upstream", || {
         let all = numbers.clone().all(|it| !fixture.attempts(it).is_empty());
         std::future::ready(Ok(all.then_some(())))
     })
@@ -93,14 +93,14 @@ fn hanging_request() -> Request {
     Request::get("/").plan("*=hang")
 }
 
-/// Starts a request that never gets a response and waits until it reaches an upstream. Dropping `held` cancels it.
-async fn hold(
+/// Starts a request that never gets a response and waits until it reaches an upstream. Dropping `in_flight` cancels it.
+async fn start_hanging_request(
     fixture: &Fixture,
     number: usize,
-    held: &mut JoinSet<Result<Response>>,
+    in_flight: &mut JoinSet<Result<Response>>,
 ) -> Result<()> {
-    let own = fixture.clone();
-    held.spawn(async move { own.send(number, &hanging_request()).await });
+    let task_fixture = fixture.clone();
+    in_flight.spawn(async move { task_fixture.send(number, &hanging_request()).await });
     wait_for_arrival(fixture, number..number + 1).await
 }
 
@@ -180,20 +180,20 @@ fn cancelled(count: usize) -> Case {
     let configuration = |scope: &CaseScope| http_without_timeout(scope, at_most_streams(100));
     Case::new(GROUP, name, 1, configuration, move |fixture| async move {
         let connection = Connection::open(fixture.scope.listener).await?;
-        let mut held = JoinSet::new();
+        let mut in_flight = JoinSet::new();
         for number in 0..count {
             let request = hanging_request().header("x-key", &fixture.key(number));
             let connection = connection.clone();
-            held.spawn(async move { connection.send(&request).await });
+            in_flight.spawn(async move { connection.send(&request).await });
         }
         wait_for_arrival(&fixture, 0..count).await?;
         sleep(OLD_STREAM_AGE).await;
         ensure!(
-            held.try_join_next().is_none(),
+            in_flight.try_join_next().is_none(),
             "a stream ended before it was cancelled"
         );
-        held.shutdown().await;
-        until("all cancelled streams have ended", || async {
+        in_flight.shutdown().await;
+        wait_until("all cancelled streams have ended", || async {
             let active = fixture.http_counters(&["downstream_rq_active"]).await?;
             Ok((active["downstream_rq_active"] == 0).then_some(()))
         })
@@ -231,7 +231,8 @@ fn client_secret(name: &str) -> Result<(Value, String)> {
     Ok((secret, STANDARD.encode(certificate.der())))
 }
 
-/// A pool that is never idle presents a rotated certificate on new connections and keeps its existing ones open.
+/// Checks that a connection pool that is never idle presents a rotated client certificate on new connections, and keeps
+/// its existing connections open.
 fn certificate_rotation() -> Case {
     let configuration = |scope: &CaseScope| {
         let source = json!({ "ads": {}, "resource_api_version": "V3" });
@@ -253,8 +254,8 @@ fn certificate_rotation() -> Case {
     Case::new(GROUP, name, 1, configuration, |fixture| async move {
         let presented =
             |number| fixture.upstream_requests(number)[0]["request"]["tls"]["client"].clone();
-        let mut held = JoinSet::new();
-        hold(&fixture, 0, &mut held).await?;
+        let mut in_flight = JoinSet::new();
+        start_hanging_request(&fixture, 0, &mut in_flight).await?;
         ensure!(
             presented(0).is_string(),
             "the first connection presented no certificate"
@@ -280,7 +281,7 @@ fn certificate_rotation() -> Case {
             );
             sleep(POLL_INTERVAL).await;
         }
-        Ok(json!({ "first request still active": held.try_join_next().is_none() }).into())
+        Ok(json!({ "first request still active": in_flight.try_join_next().is_none() }).into())
     })
 }
 
@@ -308,19 +309,19 @@ fn proxy_protocol(protocol: &'static str, version: u8) -> Case {
             let client = stream.local_addr()?.to_string();
             let request = Request::get("/").header("x-key", &fixture.key(number));
             let response = send_http1(stream, &request).await?;
-            let mut seen = fixture.upstream_requests(number);
-            ensure!(seen[0].is_object(), "{response:?}");
-            let received = seen[0]["request"]["announced"].take();
+            let mut received_requests = fixture.upstream_requests(number);
+            ensure!(received_requests[0].is_object(), "{response:?}");
+            let received = received_requests[0]["request"]["announced"].take();
             let expected = json!({ "version": version, "from": client, "to": "LISTENER" });
             ensure!(received == expected, "expected {expected}, got {received}");
-            list.push(json!({ "response": response.json(), "upstream": seen }));
+            list.push(json!({ "response": response.json(), "upstream": received_requests }));
         }
         Ok(Value::from(list).into())
     })
 }
 
 /// Returns a separate upstream for each proxy, so that their connections can be distinguished in `/proc/net/tcp`.
-fn own_host(scope: &CaseScope) -> SocketAddr {
+fn dedicated_upstream(scope: &CaseScope) -> SocketAddr {
     scope.hosts[usize::from(scope.side != "envoy")]
 }
 
@@ -328,7 +329,7 @@ fn own_host(scope: &CaseScope) -> SocketAddr {
 /// while the connection is not idle.
 fn minutes_to_probe(server: SocketAddr) -> Result<Option<u64>> {
     const ESTABLISHED: &str = "01";
-    const TICKS_A_MINUTE: u64 = 6_000;
+    const TICKS_PER_MINUTE: u64 = 6_000;
     let SocketAddr::V4(server) = server else {
         bail!("{server} is not an IPv4 address");
     };
@@ -341,7 +342,9 @@ fn minutes_to_probe(server: SocketAddr) -> Result<Option<u64>> {
         {
             return Ok(match timer.split_once(':') {
                 Some(("00", _)) => Some(0),
-                Some(("02", left)) => Some(u64::from_str_radix(left, 16)?.div_ceil(TICKS_A_MINUTE)),
+                Some(("02", left)) => {
+                    Some(u64::from_str_radix(left, 16)?.div_ceil(TICKS_PER_MINUTE))
+                }
                 _ => None,
             });
         }
@@ -356,13 +359,13 @@ fn tcp_keepalive(name: &str, enabled: bool) -> Case {
             true => json!({ "upstream_connection_options": { "tcp_keepalive": keepalive } }),
             false => json!({}),
         };
-        let cluster = cluster(scope, "a", &[own_host(scope)], extra);
+        let cluster = cluster(scope, "a", &[dedicated_upstream(scope)], extra);
         one_route(scope, json!({}), cluster)
     };
     Case::new(GROUP, name, 2, configuration, move |fixture| async move {
         let status = fixture.send(0, &Request::get("/")).await?.status;
-        let check = || std::future::ready(minutes_to_probe(own_host(&fixture.scope)));
-        let minutes = until("the connection is idle", check).await?;
+        let check = || std::future::ready(minutes_to_probe(dedicated_upstream(&fixture.scope)));
+        let minutes = wait_until("the connection is idle", check).await?;
         let expected = if enabled { KEEPALIVE_MINUTES } else { 0 };
         ensure!(
             minutes == expected,
@@ -378,19 +381,19 @@ fn streams(limit: u32, connections: u64) -> Case {
     let configuration =
         move |scope: &CaseScope| http_without_timeout(scope, at_most_streams(limit));
     Case::new(GROUP, name, 1, configuration, move |fixture| async move {
-        let mut held = JoinSet::new();
+        let mut in_flight = JoinSet::new();
         for number in 0..6 {
-            hold(&fixture, number, &mut held).await?;
+            start_hanging_request(&fixture, number, &mut in_flight).await?;
         }
         Ok(connections_made(&fixture, connections).await?.into())
     })
 }
 
 /// Creates a case with two requests that are more than `SHORT_DURATION` apart.
-fn max_duration(name: &str, longest: Duration, connections: u64) -> Case {
+fn max_duration(name: &str, max: Duration, connections: u64) -> Case {
     let configuration = move |scope: &CaseScope| {
         let options = json!({
-            "common_http_protocol_options": { "max_connection_duration": seconds(longest) },
+            "common_http_protocol_options": { "max_connection_duration": seconds(max) },
             "explicit_http_config": { "http_protocol_options": {} },
         });
         http_without_timeout(scope, protocol_options(options))
@@ -446,9 +449,12 @@ fn egress() -> Case {
             send_http1(stream, &request).await?;
         }
         fixture.send(2, &Request::get("/")).await?;
-        let seen = [0, 1, 2].map(|number| fixture.upstream_requests(number));
-        let hosts: Value = seen.iter().map(|it| it[0]["host"].clone()).collect();
+        let received_requests = [0, 1, 2].map(|number| fixture.upstream_requests(number));
+        let hosts: Value = received_requests
+            .iter()
+            .map(|it| it[0]["host"].clone())
+            .collect();
         ensure!(hosts == json!([0, 1, 1]), "{hosts}");
-        Ok(json!(seen).into())
+        Ok(json!(received_requests).into())
     })
 }

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use serde_json::json;
 use tokio::net::UdpSocket;
 
-use super::connections::until;
+use super::connections::wait_until;
 use crate::case::Case;
 use crate::client::{self, Request};
 use crate::config::{cluster_with_localities, one_route};
@@ -33,9 +33,9 @@ async fn serve(socket: &UdpSocket, address: IpAddr, deleted: &AtomicBool) -> Res
         let name = query[..length].iter().skip(HEADER_BYTES);
         // The type and class follow the name.
         let kind = HEADER_BYTES + name.take_while(|byte| **byte != 0).count() + 1;
-        let gone = deleted.load(Ordering::Relaxed);
-        let found = !gone && query[kind..].starts_with(&TYPE_A);
-        let code = if gone { NXDOMAIN } else { 0 };
+        let is_deleted = deleted.load(Ordering::Relaxed);
+        let found = !is_deleted && query[kind..].starts_with(&TYPE_A);
+        let code = if is_deleted { NXDOMAIN } else { 0 };
         let mut response = query[..kind + 4].to_vec();
         let header = [0x85, 0x80 | code, 0, 1, 0, found.into(), 0, 0, 0, 0];
         response[2..HEADER_BYTES].copy_from_slice(&header);
@@ -52,11 +52,11 @@ fn deleted() -> Case {
     let configuration = |scope: &CaseScope| {
         let name = json!({ "address": "api.oracle.test", "port_value": scope.hosts[0].port() });
         let hosts = json!([{ "lb_endpoints": [{ "endpoint": { "address": { "socket_address": name } } }] }]);
-        let named = json!({ "type": "STRICT_DNS", "dns_lookup_family": "V4_ONLY", "dns_refresh_rate": "1s" });
+        let dns_settings = json!({ "type": "STRICT_DNS", "dns_lookup_family": "V4_ONLY", "dns_refresh_rate": "1s" });
         one_route(
             scope,
             json!({}),
-            cluster_with_localities(scope, "a", hosts, named),
+            cluster_with_localities(scope, "a", hosts, dns_settings),
         )
     };
     Case::new(
@@ -68,7 +68,7 @@ fn deleted() -> Case {
             let socket = UdpSocket::bind(loopback::name_server(fixture.scope.side)).await?;
             let (deleted, listener) = (AtomicBool::new(false), fixture.scope.listener);
             let wait_for_status = |status: u16| {
-                until("the proxy applies the DNS change", move || async move {
+                wait_until("the proxy applies the DNS change", move || async move {
                     let response = client::send(listener, &Request::get("/")).await?;
                     Ok((response.status == status).then_some(response.body))
                 })

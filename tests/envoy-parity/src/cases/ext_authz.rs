@@ -151,7 +151,7 @@ fn common_cases(grpc: bool) -> Vec<Case> {
             .body(it)
     });
     let body = |partial, bytes| json!({ "with_request_body": { "max_request_bytes": 8, "allow_partial_message": partial, "pack_as_bytes": bytes } });
-    let open = json!({ "failure_mode_allow": true });
+    let fail_open = json!({ "failure_mode_allow": true });
     let grpc_request = denied("/")
         .method("POST")
         .header("content-type", "application/grpc");
@@ -189,7 +189,7 @@ fn common_cases(grpc: bool) -> Vec<Case> {
         (
             "service error with failure_mode_allow",
             REACHABLE,
-            open.clone(),
+            fail_open.clone(),
             [failing, vec![denied("/")]].concat(),
         ),
         (
@@ -207,7 +207,7 @@ fn common_cases(grpc: bool) -> Vec<Case> {
         (
             "service unreachable with failure_mode_allow",
             UNREACHABLE,
-            open,
+            fail_open,
             vec![allowed],
         ),
         (
@@ -273,7 +273,13 @@ fn mutation_cases() -> Vec<Case> {
     ]
 }
 
-fn connection_case(name: &str, service: Service, chosen: bool, open: bool, status: u16) -> Case {
+fn connection_case(
+    name: &str,
+    service: Service,
+    chosen: bool,
+    fail_open: bool,
+    status: u16,
+) -> Case {
     let configuration = move |scope: &CaseScope| {
         let principal = if chosen {
             json!({ "any": true })
@@ -282,7 +288,7 @@ fn connection_case(name: &str, service: Service, chosen: bool, open: bool, statu
         };
         let settings = merged(
             enabled_by_shadow_policy("network"),
-            json!({ "stat_prefix": scope.name, "failure_mode_allow": open }),
+            json!({ "stat_prefix": scope.name, "failure_mode_allow": fail_open }),
         );
         let mut listener = tcp(scope, json!({ "cluster": scope.cluster("a") }));
         let filters = &mut listener["filter_chains"][0]["filters"];

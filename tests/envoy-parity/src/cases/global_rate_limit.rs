@@ -93,7 +93,7 @@ fn case(
 pub fn cases() -> Vec<Case> {
     let with_limit = |limit: &str| Request::get("/").header("x-limit", limit);
     let reachable: fn(&CaseScope) -> std::net::SocketAddr = |scope| scope.hosts[1];
-    let dead: fn(&CaseScope) -> std::net::SocketAddr = |scope| scope.unreachable;
+    let unreachable: fn(&CaseScope) -> std::net::SocketAddr = |scope| scope.unreachable;
     let three = vec![
         with_limit("within"),
         with_limit("over"),
@@ -162,14 +162,14 @@ pub fn cases() -> Vec<Case> {
             "service unreachable",
             json!({}),
             default_actions(),
-            dead,
+            unreachable,
             vec![with_limit("over")],
         ),
         case(
             "service unreachable with failure_mode_deny",
             json!({ "failure_mode_deny": true }),
             default_actions(),
-            dead,
+            unreachable,
             vec![with_limit("within")],
         ),
         case(

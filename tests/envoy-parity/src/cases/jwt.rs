@@ -73,14 +73,14 @@ fn configuration(
     filters: Vec<Value>,
     special: Option<Value>,
 ) -> impl Fn(&CaseScope) -> Resources + Send + Sync + 'static {
-    move |place| {
+    move |scope| {
         let special = special
             .iter()
             .map(|it| json!({ "match": it, "direct_response": { "status": 218 } }));
-        let routes = special.chain([route_to(place, "a", json!({}))]).collect();
+        let routes = special.chain([route_to(scope, "a", json!({}))]).collect();
         Resources {
-            listeners: vec![http(place, any_host(routes), filters.clone(), json!({}))],
-            clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+            listeners: vec![http(scope, any_host(routes), filters.clone(), json!({}))],
+            clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
             ..Resources::default()
         }
     }
@@ -99,8 +99,9 @@ fn case(name: String, filters: Vec<Value>, special: Option<Value>, requests: Vec
     )
 }
 
-/// Creates a case in which both proxies must match each other, and must also accept exactly the first `good` requests.
-fn verdict_case(name: &str, filter: Value, good: usize, requests: Vec<Request>) -> Case {
+/// Creates a case in which both proxies must match each other, and must also accept exactly the first `accepted`
+/// requests.
+fn verdict_case(name: &str, filter: Value, accepted: usize, requests: Vec<Request>) -> Case {
     Case::new(
         GROUP,
         name,
@@ -113,7 +114,7 @@ fn verdict_case(name: &str, filter: Value, good: usize, requests: Vec<Request>) 
                 for number in 0..requests.len() {
                     let passed = !fixture.attempts(number).is_empty();
                     ensure!(
-                        passed == (number < good),
+                        passed == (number < accepted),
                         "request {number}: {}",
                         responses[number]["response"]
                     );
@@ -127,8 +128,9 @@ fn verdict_case(name: &str, filter: Value, good: usize, requests: Vec<Request>) 
 fn signatures(cases: &mut Vec<Case>) {
     let [trusted, untrusted] = issuers();
     for algorithm in ALGORITHMS {
-        let named = |kid: &str| trusted.token(algorithm, json!({ "kid": kid }), claims(json!({})));
-        let good = named("now");
+        let with_kid =
+            |kid: &str| trusted.token(algorithm, json!({ "kid": kid }), claims(json!({})));
+        let good = with_kid("now");
         let other = encoded(claims(json!({ "sub": "admin" })).to_string());
         let forged = good.replace(good.split('.').nth(1).unwrap_or_default(), &other);
         let untrusted_token =
@@ -138,7 +140,7 @@ fn signatures(cases: &mut Vec<Case>) {
             &good,
             &good,
             &nameless,
-            &named("unknown"),
+            &with_kid("unknown"),
             &forged,
             &untrusted_token,
         ]
@@ -350,7 +352,7 @@ fn token_locations(cases: &mut Vec<Case>) {
         with("cookie", format!("a=1; session={good}")),
         with("cookie", format!("session=\"{old}\"")),
     ];
-    for (name, place) in [
+    for (name, location) in [
         ("the default locations", json!({})),
         (
             "a header",
@@ -364,7 +366,7 @@ fn token_locations(cases: &mut Vec<Case>) {
         ("a cookie", json!({ "from_cookies": ["session"] })),
     ] {
         for (handling, forward) in [("removed", false), ("forwarded", true)] {
-            let filter = required(merged(place.clone(), json!({ "forward": forward })));
+            let filter = required(merged(location.clone(), json!({ "forward": forward })));
             cases.push(case(
                 format!("in {name}, {handling}"),
                 vec![filter],
@@ -385,14 +387,14 @@ fn requirements(cases: &mut Vec<Case>) {
         json!({ "iss": "b", "exp": 1 }),
     ]
     .map(token);
-    let alone = signed
+    let single_tokens = signed
         .iter()
         .flat_map(|it| [bearer(it), Request::get("/").header("x-b", it)]);
     let pairs = [1, 4].map(|at| bearer(&signed[0]).header("x-b", &signed[at]));
     let callers = [
         (
             "one token or none",
-            alone.chain([Request::get("/")]).collect(),
+            single_tokens.chain([Request::get("/")]).collect(),
         ),
         ("two tokens", pairs.to_vec()),
     ];
@@ -428,18 +430,18 @@ fn requirements(cases: &mut Vec<Case>) {
             json!({ "allow_missing_or_failed": {} }),
         ),
     ] {
-        for (apart, place) in [
+        for (layout, location) in [
             ("same location", json!({})),
             (
                 "different locations",
                 json!({ "from_headers": [{ "name": "x-b" }] }),
             ),
         ] {
-            let providers = json!({ "a": provider("a", json!({ "forward_payload_header": "x-a" })), "b": provider("b", place) });
+            let providers = json!({ "a": provider("a", json!({ "forward_payload_header": "x-a" })), "b": provider("b", location) });
             for (caller, requests) in &callers {
                 let filter = jwt_filter(providers.clone(), requires.clone());
                 cases.push(case(
-                    format!("{name}, {apart}, {caller}"),
+                    format!("{name}, {layout}, {caller}"),
                     vec![filter],
                     None,
                     requests.clone(),

@@ -86,7 +86,7 @@ fn even(scope: &CaseScope) -> Value {
     let endpoints: Vec<Value> = scope
         .hosts
         .iter()
-        .map(|at| endpoint(*at, json!({})))
+        .map(|address| endpoint(*address, json!({})))
         .collect();
     json!([{ "lb_endpoints": endpoints }])
 }
@@ -97,7 +97,7 @@ fn weighted(weights: &'static [u32]) -> impl Fn(&CaseScope) -> Value + Send + Sy
             .hosts
             .iter()
             .zip(weights)
-            .map(|(at, weight)| endpoint(*at, json!({ "load_balancing_weight": weight })))
+            .map(|(address, weight)| endpoint(*address, json!({ "load_balancing_weight": weight })))
             .collect();
         json!([{ "lb_endpoints": endpoints }])
     }
@@ -109,8 +109,8 @@ fn prioritized(
 ) -> impl Fn(&CaseScope) -> Value + Send + Sync + 'static {
     move |scope| {
         let mut groups: BTreeMap<u32, Vec<Value>> = BTreeMap::new();
-        for (at, (priority, health)) in scope.hosts.iter().zip(hosts) {
-            let one = endpoint(*at, json!({ "health_status": health }));
+        for (address, (priority, health)) in scope.hosts.iter().zip(hosts) {
+            let one = endpoint(*address, json!({ "health_status": health }));
             groups.entry(*priority).or_default().push(one);
         }
         let list: Vec<Value> = groups
@@ -230,8 +230,10 @@ fn localities() -> Case {
         3,
         |scope| {
             let group = |zone: &str, weight: u32, hosts: &[std::net::SocketAddr]| {
-                let endpoints: Vec<Value> =
-                    hosts.iter().map(|at| endpoint(*at, json!({}))).collect();
+                let endpoints: Vec<Value> = hosts
+                    .iter()
+                    .map(|address| endpoint(*address, json!({})))
+                    .collect();
                 json!({ "locality": { "region": "r", "zone": zone }, "load_balancing_weight": weight,
                     "lb_endpoints": endpoints })
             };
@@ -338,8 +340,8 @@ fn hashes() -> Vec<Case> {
                 name,
                 5,
                 move |scope| {
-                    let own = cluster(scope, "a", &scope.hosts, extra.clone());
-                    one_route(scope, action.clone(), own)
+                    let upstream = cluster(scope, "a", &scope.hosts, extra.clone());
+                    one_route(scope, action.clone(), upstream)
                 },
                 |fixture| async move {
                     let mut picked = Vec::new();
@@ -363,8 +365,8 @@ fn hashes() -> Vec<Case> {
         3,
         |scope| {
             let action = json!({ "hash_policy": [{ "cookie": { "name": "sticky", "ttl": "60s", "path": "/p" } }] });
-            let own = cluster(scope, "a", &scope.hosts, json!({ "lb_policy": "RING_HASH" }));
-            one_route(scope, action, own)
+            let upstream = cluster(scope, "a", &scope.hosts, json!({ "lb_policy": "RING_HASH" }));
+            one_route(scope, action, upstream)
         },
         |fixture| async move {
             let first = fixture.send(0, &Request::get("/")).await?;
@@ -396,10 +398,10 @@ fn subsets() -> Vec<Case> {
             ]);
             let extra = json!({ "lb_subset_config": {
                 "fallback_policy": fallback, "subset_selectors": [{ "keys": ["version"] }] } });
-            let own =
+            let upstream =
                 cluster_with_localities(scope, "a", json!([{ "lb_endpoints": endpoints }]), extra);
             let action = json!({ "metadata_match": { "filter_metadata": { "envoy.lb": { "version": subset } } } });
-            one_route(scope, action, own)
+            one_route(scope, action, upstream)
         }
     };
     let kinds: [(&str, &'static str, &'static str, &[(&'static str, f64)]); 3] = [
@@ -440,24 +442,25 @@ fn busy() -> Case {
         "least request, one busy host",
         2,
         |scope| {
-            let own = cluster(
+            let upstream = cluster(
                 scope,
                 "a",
                 &scope.hosts,
                 json!({ "lb_policy": "LEAST_REQUEST" }),
             );
-            one_route(scope, json!({}), own)
+            one_route(scope, json!({}), upstream)
         },
         |fixture| async move {
-            // Requests to host 0 stay active. With 32 of them, it is very unlikely that all go to the other host.
+            // Keep requests to host 0 active, so that it is busy. With 32 requests, it is very unlikely that all of
+            // them go to the other host.
             let slow = Request::get("/").plan("0=200+after:6000");
-            let held = {
+            let in_flight = {
                 let fixture = fixture.clone();
                 tokio::spawn(async move { fixture.send_concurrently(10_000, 32, &slow).await })
             };
             tokio::time::sleep(std::time::Duration::from_millis(300)).await;
             let sample = fixture.sample(300, &Request::get("/")).await?;
-            held.await??;
+            in_flight.await??;
             Ok(Observation {
                 samples: BTreeMap::from([("hosts".to_owned(), sample)]),
                 ..Observation::default()
@@ -474,8 +477,8 @@ fn no_endpoints() -> Case {
         "no endpoints",
         0,
         |scope| {
-            let own = cluster(scope, "a", &[], json!({}));
-            one_route(scope, json!({}), own)
+            let upstream = cluster(scope, "a", &[], json!({}));
+            one_route(scope, json!({}), upstream)
         },
         vec![Request::get("/")],
     )

@@ -47,11 +47,11 @@ fn credential(identity: &str, signer: Signer, minutes: [i64; 2]) -> Result<Strin
 /// Configures a listener that accepts connections from the trust domain and authorizes requests from the namespace
 /// `shop`.
 fn strict(scope: &CaseScope) -> Resources {
-    let own = tls::identity();
+    let identity = tls::identity();
     let context = json!({ "require_client_certificate": true, "common_tls_context": {
         "tls_params": { "cipher_suites": [SUITE] },
-        "tls_certificates": [{ "certificate_chain": { "inline_string": own.certificate_pem }, "private_key": { "inline_string": own.key_pem } }],
-        "validation_context": { "trusted_ca": { "inline_string": own.ca_pem },
+        "tls_certificates": [{ "certificate_chain": { "inline_string": identity.certificate_pem }, "private_key": { "inline_string": identity.key_pem } }],
+        "validation_context": { "trusted_ca": { "inline_string": identity.ca_pem },
             "match_typed_subject_alt_names": [{ "san_type": "URI", "matcher": { "prefix": "spiffe://cluster.local/" } }] },
     } });
     let of_shop = json!({ "authenticated": { "principal_name": { "safe_regex": { "regex": ".*/ns/shop/.*" } } } });

@@ -85,8 +85,8 @@ fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Val
         move |fixture| async move {
             for number in 0..number_of_hosts * 8 {
                 hosts(&fixture, number, 1, plan).await?;
-                // Envoy's main thread serves the admin request after any pending ejection, so this synchronizes with it
-                // even on a busy machine.
+                // Synchronize with Envoy's main thread, even on a busy machine: it serves this admin request only after
+                // it has processed any pending ejection.
                 fixture.counters("a", DETECTED).await?;
             }
             let all = format!("{}/{}/", fixture.scope.side, fixture.scope.name);
@@ -242,19 +242,19 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
                 }
                 // Wait until the host is ejected.
                 loop {
-                    let seen = hosts(&fixture, number, 2, "0=500").await?;
+                    let responders = hosts(&fixture, number, 2, "0=500").await?;
                     number += 2;
-                    if count(&seen, "0") == 0 || number > 400 {
+                    if count(&responders, "0") == 0 || number > 400 {
                         break;
                     }
                 }
                 let ejected_at = Instant::now();
                 // Wait until the host returns.
                 loop {
-                    let seen = hosts(&fixture, number, 2, "0=200").await?;
+                    let responders = hosts(&fixture, number, 2, "0=200").await?;
                     number += 2;
                     elapsed = ejected_at.elapsed();
-                    if count(&seen, "0") > 0 || elapsed > Duration::from_secs(15) {
+                    if count(&responders, "0") > 0 || elapsed > Duration::from_secs(15) {
                         break;
                     }
                     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -271,7 +271,8 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
     )
 }
 
-/// Creates a case for ejections that sweeps decide from the statistics of all hosts.
+/// Creates a case for ejections that the periodic sweep decides from the statistics of all hosts: success rate and
+/// failure percentage.
 fn sweeps(name: &'static str, settings: Value) -> Case {
     Case::new(
         GROUP,
@@ -293,14 +294,14 @@ fn sweeps(name: &'static str, settings: Value) -> Case {
                 number += 4;
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            let seen = hosts(&fixture, number, 12, "0=500").await?;
+            let responders = hosts(&fixture, number, 12, "0=500").await?;
             let names = [
                 "outlier_detection.ejections_active",
                 "outlier_detection.ejections_enforced_success_rate",
                 "outlier_detection.ejections_enforced_failure_percentage",
             ];
             Ok(Observation {
-                exact: json!({ "host 0 after": count(&seen, "0"), "counters": fixture.counters("a", &names).await? }),
+                exact: json!({ "host 0 after": count(&responders, "0"), "counters": fixture.counters("a", &names).await? }),
                 ..Observation::default()
             })
         },

@@ -405,15 +405,15 @@ fn http2() -> Case {
 /// Returns the TCP proxy cases: one cluster, weighted clusters and an unreachable upstream.
 fn tcp_cases() -> Vec<Case> {
     let exchange = |fixture: crate::case::Fixture| async move {
-        let mut seen = std::collections::BTreeMap::new();
+        let mut counts = std::collections::BTreeMap::new();
         for number in 0..40 {
             let request = Request::get("/tcp");
             let response = fixture.send(number, &request).await?;
             let class = response.get("x-host").unwrap_or("closed").to_owned();
-            *seen.entry(class).or_insert(0) += 1;
+            *counts.entry(class).or_insert(0) += 1;
         }
         Ok(Observation {
-            samples: std::collections::BTreeMap::from([("hosts".to_owned(), seen)]),
+            samples: std::collections::BTreeMap::from([("hosts".to_owned(), counts)]),
             ..Observation::default()
         })
     };

@@ -314,14 +314,15 @@ fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
                 late <= 15,
                 "{late} of 100 backoff delays exceeded their limit"
             );
-            // The mean of 25 samples deviates by a third of the limit once in 10,000 runs.
+            // The tolerance is a third of the limit plus slack. The mean of 25 samples deviates by more than a third of
+            // the limit in only one of 10,000 runs.
             let mut times = BTreeMap::new();
             let mut limit = base_ms;
             for (index, mean) in means.iter().enumerate() {
-                let own = limit.min(max_ms);
+                let capped_limit = limit.min(max_ms);
                 times.insert(
                     format!("mean backoff {}", index + 1),
-                    (*mean, own / 3.0 + 40.0),
+                    (*mean, capped_limit / 3.0 + 40.0),
                 );
                 limit *= 2.0;
             }
@@ -349,14 +350,14 @@ fn budget(name: &str, thresholds: Value) -> Case {
             // All first attempts fail together, and the retries are slow enough to overlap.
             let request = Request::get("/").plan("*=503+after:400,503+after:800");
             let responses = fixture.send_concurrently(0, 20, &request).await?;
-            let tried: usize = (0..20).map(|number| fixture.attempts(number).len()).sum();
+            let attempts: usize = (0..20).map(|number| fixture.attempts(number).len()).sum();
             let failed = responses.iter().filter(|one| one.status == 503).count();
             #[expect(clippy::cast_precision_loss, reason = "counts are a few dozen")]
-            let tried = tried as f64;
+            let attempts = attempts as f64;
             Ok(Observation {
                 exact: json!({ "failed": failed }),
                 // The count can vary by one, depending on the order in which simultaneous failures are handled.
-                times: BTreeMap::from([("tried".to_owned(), (tried, 1.0))]),
+                times: BTreeMap::from([("tried".to_owned(), (attempts, 1.0))]),
                 ..Observation::default()
             })
         },

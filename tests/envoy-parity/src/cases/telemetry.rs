@@ -1,7 +1,7 @@
 //! Trace spans as a collector receives them, and access log filters.
 //!
-//! Every request is sampled in these cases. Otherwise the proxies differ deliberately: Trireme follows the caller's
-//! sampling decision so that traces are complete, whereas Envoy without a sampler makes its own.
+//! Every request is sampled in these cases. For other requests the proxies differ deliberately: Trireme follows the
+//! caller's sampling decision so that traces are complete, whereas Envoy without a sampler makes its own decision.
 
 use std::time::Duration;
 
@@ -75,12 +75,15 @@ fn traced(scope: &CaseScope, direction: &str, grpc: bool) -> Resources {
 }
 
 async fn spans(fixture: Fixture) -> Result<Observation> {
-    let called = Request::get("/orders?x=1")
+    let traced_request = Request::get("/orders?x=1")
         .header("traceparent", &format!("00-{TRACE}-00f067aa0ba902b7-01"))
         .header("tracestate", "a=b");
     for number in 0..SPANS {
         fixture
-            .send(number, &called.clone().plan(["*=200", "*=503"][number % 2]))
+            .send(
+                number,
+                &traced_request.clone().plan(["*=200", "*=503"][number % 2]),
+            )
             .await?;
     }
     let mut spans = Vec::new();
@@ -130,7 +133,8 @@ fn logged(name: &str, log_filter: Value, expected: [bool; 3]) -> Case {
             fixture
                 .responses(&["*=200", "*=404", "*=reset"].map(|it| Request::get("/").plan(it)))
                 .await?;
-            // Lines are written in order, so this last request shows that the earlier ones have been logged.
+            // Lines are written in order, so once this last request is logged, the earlier ones have been logged or
+            // filtered out.
             fixture
                 .send(3, &Request::get("/").header("x-last", "1"))
                 .await?;
@@ -147,7 +151,7 @@ fn logged(name: &str, log_filter: Value, expected: [bool; 3]) -> Case {
 }
 
 pub fn cases() -> Vec<Case> {
-    let compared = |what: &str, op: &str, value: u32| json!({ what: { "comparison": { "op": op, "value": { "default_value": value, "runtime_key": "none" } } } });
+    let compared = |filter_name: &str, op: &str, value: u32| json!({ filter_name: { "comparison": { "op": op, "value": { "default_value": value, "runtime_key": "none" } } } });
     let status = |op, value| compared("status_code_filter", op, value);
     vec![
         Case::new(

@@ -64,8 +64,8 @@ fn managed(name: &str, ca: fn() -> String, settings: Value, extra: Value, manage
 
 /// Builds a filter chain that forwards these server names to one of the case's clusters.
 fn chain(scope: &CaseScope, names: &[&str], to: &str) -> Value {
-    let whole = tcp(scope, json!({ "cluster": scope.cluster(to) }));
-    let mut chain = whole["filter_chains"][0].clone();
+    let listener = tcp(scope, json!({ "cluster": scope.cluster(to) }));
+    let mut chain = listener["filter_chains"][0].clone();
     if !names.is_empty() {
         chain["filter_chain_match"] = json!({ "server_names": names });
     }

@@ -22,11 +22,11 @@ const FIRST_AFTER: usize = 50_000;
 
 /// Returns the distinct kinds of responses, which do not depend on when the change took effect.
 fn classes(responses: &[Response]) -> Vec<String> {
-    let of = |response: &Response| match response.get("x-host") {
+    let class_of = |response: &Response| match response.get("x-host") {
         Some(_) => response.status.to_string(),
         None => format!("{} {}", response.status, response.body.trim()),
     };
-    let mut all: Vec<String> = responses.iter().map(of).collect();
+    let mut all: Vec<String> = responses.iter().map(class_of).collect();
     all.sort();
     all.dedup();
     all

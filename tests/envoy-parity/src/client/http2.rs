@@ -61,11 +61,11 @@ where
 }
 
 fn to_hyper_request(request: &Request, http2: bool) -> Result<http::Request<Full<Bytes>>> {
-    let named = |name: &str| {
-        let mut named = request.headers.iter().filter(|(key, _)| key == name);
-        named.next().map(|(_, value)| value.as_str())
+    let header_value = |name: &str| {
+        let mut header_value = request.headers.iter().filter(|(key, _)| key == name);
+        header_value.next().map(|(_, value)| value.as_str())
     };
-    let host = named("host").context("the request has no host header")?;
+    let host = header_value("host").context("the request has no host header")?;
     let target = match http2 {
         true => format!("http://{host}{}", request.target),
         false => request.target.clone(),

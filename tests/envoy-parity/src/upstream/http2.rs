@@ -81,7 +81,7 @@ async fn handle(
 ) -> Result<BoxedResponse> {
     let (parts, body) = request.into_parts();
     let body = body.collect().await?;
-    let trailers = body.trailers().map(listed);
+    let trailers = body.trailers().map(header_map);
     let body = body.to_bytes();
     let message = body.get(PREFIX_BYTES..).unwrap_or_default();
     match parts.uri.path() {
@@ -99,7 +99,7 @@ async fn handle(
     };
     let mut observed = json!({
         "line": format!("{} {} {:?}", parts.method, parts.uri.path_and_query().map_or("", |it| it.as_str()), parts.version),
-        "headers": listed(&parts.headers),
+        "headers": header_map(&parts.headers),
         "body": String::from_utf8_lossy(&body),
     });
     if parts.version == http::Version::HTTP_2 {
@@ -116,7 +116,7 @@ async fn handle(
     scripted(&action, host, parts.method == http::Method::HEAD).await
 }
 
-fn listed(headers: &HeaderMap) -> BTreeMap<String, Vec<String>> {
+fn header_map(headers: &HeaderMap) -> BTreeMap<String, Vec<String>> {
     let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, value) in headers {
         let value = String::from_utf8_lossy(value.as_bytes()).into_owned();
@@ -131,7 +131,9 @@ async fn scripted(action: &str, host: usize, head_only: bool) -> Result<BoxedRes
     let mut response = Response::builder().header("x-host", host);
     let mut trailers = HeaderMap::new();
     for part in parts {
-        let (name, value) = part.split_once(':').context("NAME:VALUE")?;
+        let (name, value) = part
+            .split_once(':')
+            .context("an action modifier must be NAME:VALUE")?;
         match name {
             "after" => tokio::time::sleep(Duration::from_millis(value.parse()?)).await,
             "trailer" => {

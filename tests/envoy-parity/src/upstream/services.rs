@@ -29,7 +29,7 @@ pub async fn authorize(
 ) -> Result<BoxedResponse> {
     let attributes = CheckRequest::decode(message)?
         .attributes
-        .context("attributes")?;
+        .context("the check request has no attributes")?;
     let mut request = attributes
         .request
         .and_then(|it| it.http)

@@ -5,8 +5,8 @@ use tokio::runtime::{Builder, Runtime};
 use trireme_proxy::h2::hpack::{
     Decoder, Encoder, FIELD_OVERHEAD_BYTES, Field, TABLE_BYTES, huffman_decode, huffman_encode,
 };
-use trireme_proxy::h2::test_decoder::{Decoded, by_client, by_server};
-use trireme_proxy::h2::{Broken, Limits, Options};
+use trireme_proxy::h2::test_decoder::{Decoded, decode_as_client, decode_as_server};
+use trireme_proxy::h2::{ConnectionError, Limits, Options};
 
 /// Limits that are small enough for short inputs to reach them.
 const OPTIONS: Options = Options {
@@ -82,22 +82,22 @@ fn decode_with_splits<'a>(
 ) -> Option<Decoded> {
     let (cut, bytes) = bytes.split_first_chunk::<2>()?;
     let cut = usize::from(u16::from_be_bytes(*cut));
-    let seen = with_paused_clock(|| read(&[bytes]));
+    let decoded = with_paused_clock(|| read(&[bytes]));
     let (begin, end) = bytes.split_at(cut.min(bytes.len()));
-    assert_eq!(seen, with_paused_clock(|| read(&[begin, end])));
+    assert_eq!(decoded, with_paused_clock(|| read(&[begin, end])));
     let chunks: Vec<&[u8]> = bytes.chunks(cut % 11 + 1).collect();
-    assert_eq!(seen, with_paused_clock(|| read(&chunks)));
-    Some(seen)
+    assert_eq!(decoded, with_paused_clock(|| read(&chunks)));
+    Some(decoded)
 }
 
 /// Checks that the proxy's output consists of valid frames, and ends with a GOAWAY if and only if there was a protocol
 /// error. Returns the frames.
-fn check_output<'a>(seen: &'a Decoded, preface: &[u8]) -> Vec<Frame<'a>> {
-    let answers = seen
+fn check_output<'a>(decoded: &'a Decoded, preface: &[u8]) -> Vec<Frame<'a>> {
+    let output = decoded
         .output
         .strip_prefix(preface)
         .expect("output must start with the preface");
-    let (ours, rest) = frames(answers);
+    let (ours, rest) = frames(output);
     assert!(rest.is_empty(), "output ends with a partial frame");
     assert!((ours[0].kind, ours[0].flags) == (SETTINGS, 0));
     assert!(
@@ -109,8 +109,8 @@ fn check_output<'a>(seen: &'a Decoded, preface: &[u8]) -> Vec<Frame<'a>> {
         .filter(|frame| frame.kind == GOAWAY)
         .map(|frame| word(&frame.payload[4..]))
         .collect();
-    match seen.broken {
-        Some(Broken::Protocol(reason, _)) => {
+    match decoded.error {
+        Some(ConnectionError::Protocol(reason, _)) => {
             assert_eq!(reasons, [reason.0]);
             assert_eq!(ours.last().map(|frame| frame.kind), Some(GOAWAY));
         }
@@ -160,21 +160,22 @@ fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool
 
 /// Feeds client frames to the server and checks that every accepted request is well-formed.
 pub fn h2_server(bytes: &[u8]) {
-    let Some(seen) = decode_with_splits(bytes, |chunks| by_server(chunks.iter().copied(), OPTIONS))
-    else {
+    let Some(decoded) = decode_with_splits(bytes, |chunks| {
+        decode_as_server(chunks.iter().copied(), OPTIONS)
+    }) else {
         return;
     };
-    let ours = check_output(&seen, b"");
+    let ours = check_output(&decoded, b"");
     if let Some(theirs) = bytes[2..].strip_prefix(PREFACE) {
-        check_acknowledgements(&frames(theirs).0, &ours, seen.broken.is_some());
+        check_acknowledgements(&frames(theirs).0, &ours, decoded.error.is_some());
     } else {
-        assert!(seen.requests.is_empty());
+        assert!(decoded.requests.is_empty());
     }
     let mut newest = 0;
-    for (stream, request, ended) in &seen.requests {
+    for (stream, request, ended) in &decoded.requests {
         assert!(stream % 2 == 1 && *stream > newest);
         newest = *stream;
-        assert!(*ended || seen.broken.is_some() || seen.streams.contains_key(stream));
+        assert!(*ended || decoded.error.is_some() || decoded.streams.contains_key(stream));
         let path = request.path.as_str();
         assert!(path.starts_with('/') || (path == "*" && request.method == Method::OPTIONS));
         assert!(request.protocol.is_none() || request.method == Method::CONNECT);
@@ -200,15 +201,15 @@ pub fn h2_server(bytes: &[u8]) {
 /// Feeds server frames to a client that has sent requests with different methods.
 pub fn h2_client(bytes: &[u8]) {
     let sent = [Method::GET, Method::HEAD, Method::POST, Method::CONNECT];
-    let read = |chunks: &[&[u8]]| by_client(&sent, chunks.iter().copied(), OPTIONS);
-    let Some(seen) = decode_with_splits(bytes, read) else {
+    let read = |chunks: &[&[u8]]| decode_as_client(&sent, chunks.iter().copied(), OPTIONS);
+    let Some(decoded) = decode_with_splits(bytes, read) else {
         return;
     };
-    let ours = check_output(&seen, PREFACE);
-    check_acknowledgements(&frames(&bytes[2..]).0, &ours, seen.broken.is_some());
+    let ours = check_output(&decoded, PREFACE);
+    check_acknowledgements(&frames(&bytes[2..]).0, &ours, decoded.error.is_some());
     // A server cannot open streams, and the client must not lose track of its own.
-    assert!(seen.requests.is_empty());
-    assert!(seen.streams.keys().copied().eq([1, 3, 5, 7]));
+    assert!(decoded.requests.is_empty());
+    assert!(decoded.streams.keys().copied().eq([1, 3, 5, 7]));
 }
 
 /// Splits the input into blocks, each prefixed with a one-byte length.
@@ -235,8 +236,8 @@ fn table(decoder: &mut Decoder) -> Vec<(Field, usize)> {
                 u8::try_from(index - 127).expect("the table has at most 128 entries"),
             ],
         };
-        let seen = decoder.decode(&block, |field, bytes| all.push((field, bytes)));
-        if seen.is_err() {
+        let decoded = decoder.decode(&block, |field, bytes| all.push((field, bytes)));
+        if decoded.is_err() {
             return all;
         }
     }
@@ -288,8 +289,11 @@ pub fn hpack(bytes: &[u8]) {
         });
         assert!(fields.len() <= block.len());
         assert!(sizes.iter().all(|size| *size >= FIELD_OVERHEAD_BYTES));
-        let held: usize = table(&mut decoder).iter().map(|(_, size)| size).sum();
-        assert!(held <= TABLE_BYTES, "the table holds {held} bytes");
+        let table_bytes: usize = table(&mut decoder).iter().map(|(_, size)| size).sum();
+        assert!(
+            table_bytes <= TABLE_BYTES,
+            "the table holds {table_bytes} bytes"
+        );
         // Encode twice, so that the second pass uses the dynamic table.
         for _ in 0..2 {
             let (block, written) = encode(&mut encoder, &fields);
@@ -302,10 +306,10 @@ pub fn hpack(bytes: &[u8]) {
                     .map(is_sensitive)
                     .eq(written.iter().map(is_sensitive))
             );
-            let held: usize = table(&mut again).iter().map(|(_, size)| size).sum();
+            let table_bytes: usize = table(&mut again).iter().map(|(_, size)| size).sum();
             assert!(
-                held <= allowed,
-                "the table holds {held} bytes, above the limit of {allowed}"
+                table_bytes <= allowed,
+                "the table holds {table_bytes} bytes, above the limit of {allowed}"
             );
         }
         if read.is_err() {

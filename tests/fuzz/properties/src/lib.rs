@@ -45,7 +45,9 @@ pub const PROPERTIES: &[(&str, Property)] = &[
 /// # Panics
 /// Panics if the property is violated or the name is unknown.
 pub fn check(name: &str, bytes: &[u8]) {
-    let found = PROPERTIES.iter().find(|(known, _)| *known == name);
+    let found = PROPERTIES
+        .iter()
+        .find(|(property_name, _)| *property_name == name);
     let (_, property) = found.unwrap_or_else(|| panic!("unknown property {name}"));
     property(bytes);
 }

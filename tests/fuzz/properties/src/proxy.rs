@@ -1,6 +1,6 @@
 //! Fuzz properties for the proxy's protocol detection and xDS parsing.
 
-use trireme_proxy::client_hello::{MAX_BYTES, Peeked, peek};
+use trireme_proxy::client_hello::{MAX_BYTES, PeekResult, peek};
 use trireme_proxy::detect::{Detected, http, is_tls};
 use trireme_proxy::xds::ResourceStore;
 use trireme_proxy_core::Nanos;
@@ -13,11 +13,11 @@ use trireme_xds::{Kind, parse};
 /// input.
 pub fn client_hello(bytes: &[u8]) {
     let result = peek(bytes);
-    assert!(result != Peeked::Incomplete || bytes.len() < MAX_BYTES);
+    assert!(result != PeekResult::Incomplete || bytes.len() < MAX_BYTES);
     // Test only two prefixes, because testing all would take quadratic time.
     for cut in [bytes.len() / 2, bytes.len().saturating_sub(1)] {
         let early = peek(&bytes[..cut]);
-        assert!(early == Peeked::Incomplete || early == result);
+        assert!(early == PeekResult::Incomplete || early == result);
     }
 }
 
@@ -52,9 +52,9 @@ pub fn xds(bytes: &[u8]) {
     let Ok(parsed) = parse::resource(&any) else {
         return;
     };
-    let mut known = ResourceStore::default();
-    known.put(parsed);
-    let snapshot = Snapshot::default().with(&known.update(&Snapshot::default()));
+    let mut store = ResourceStore::default();
+    store.put(parsed);
+    let snapshot = Snapshot::default().with(&store.update(&Snapshot::default()));
     let live = LiveConfig::default().update(snapshot.clone(), Nanos(0));
     // Apply it again, as an update of the resource would.
     let _ = live.update(snapshot, Nanos(1));

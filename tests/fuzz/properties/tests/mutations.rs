@@ -45,7 +45,9 @@ fn mutate(corpus: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
             1 if at < bytes.len() => bytes[at] = rng.random(),
             // Boundary values at which lengths and integers overflow.
             2 if at < bytes.len() => {
-                bytes[at] = *[0, 1, 0x7f, 0x80, 0xff].choose(rng).expect("some");
+                bytes[at] = *[0, 1, 0x7f, 0x80, 0xff]
+                    .choose(rng)
+                    .expect("the array is not empty");
             }
             3 => bytes.insert(at, rng.random()),
             4 => {
@@ -72,21 +74,21 @@ fn mutate(corpus: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
 
 #[test]
 fn properties_hold_for_corpus_and_seeded_mutations() {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for (name, property) in PROPERTIES {
         let corpus = corpus(name);
         let mut rng = ChaCha8Rng::seed_from_u64(SEED);
         let mutated = (0..MUTATIONS).map(|_| mutate(&corpus, &mut rng));
         let inputs: Vec<Vec<u8>> = corpus.iter().cloned().chain(mutated).collect();
         let begin = std::time::Instant::now();
-        let breaks = |bytes: &&Vec<u8>| catch_unwind(|| property(bytes)).is_err();
-        if let Some(bytes) = inputs.iter().find(breaks) {
-            broken.push(format!(
+        let violates = |bytes: &&Vec<u8>| catch_unwind(|| property(bytes)).is_err();
+        if let Some(bytes) = inputs.iter().find(violates) {
+            violations.push(format!(
                 "property {name} is violated by {}",
                 hex::encode(bytes)
             ));
         }
         println!("{name}: {} inputs in {:.0?}", inputs.len(), begin.elapsed());
     }
-    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

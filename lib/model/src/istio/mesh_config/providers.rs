@@ -25,7 +25,7 @@ message! {
         pub envoy_file_access_log: Option<FileLog>,
     }
 
-    /// The providers for a Telemetry that names none. They also apply when there is no Telemetry.
+    /// The providers used by a Telemetry that specifies none. They also apply when there is no Telemetry.
     pub struct DefaultProviders {
         pub tracing: Vec<String>,
         pub access_logging: Vec<String>,
@@ -146,8 +146,8 @@ pub(super) fn check(config: &MeshConfig) -> Result<(), String> {
     }
     let defaults = &config.default_providers;
     names.extend([BUILT_IN_TRACING, BUILT_IN_ACCESS_LOG]);
-    let mut named = defaults.tracing.iter().chain(&defaults.access_logging);
-    match named.find(|name| !names.contains(name.as_str())) {
+    let mut referenced = defaults.tracing.iter().chain(&defaults.access_logging);
+    match referenced.find(|name| !names.contains(name.as_str())) {
         Some(name) => Err(format!(
             "defaultProviders: {name:?} is not defined in extensionProviders"
         )),

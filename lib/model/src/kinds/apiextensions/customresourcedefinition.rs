@@ -200,13 +200,13 @@ mod tests {
 
     #[test]
     fn crd_for_built_in_kind_gets_a_warning() {
-        let of =
+        let crd_in_group =
             |group: &str| json!({"spec": {"group": group, "names": {"plural": "ipaddresspools"}}});
-        let warnings = CustomResourceDefinition.warnings(&of("metallb.io"));
+        let warnings = CustomResourceDefinition.warnings(&crd_in_group("metallb.io"));
         assert!(warnings[0].starts_with("ipaddresspools.metallb.io is built in"));
         assert!(
             CustomResourceDefinition
-                .warnings(&of("example.com"))
+                .warnings(&crd_in_group("example.com"))
                 .is_empty()
         );
     }

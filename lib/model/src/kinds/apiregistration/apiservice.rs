@@ -97,10 +97,14 @@ impl Rules for ApiService {
             ("groupPriorityMinimum", MAX_GROUP_PRIORITY),
             ("versionPriority", MAX_VERSION_PRIORITY),
         ] {
-            let given = spec[field].as_i64().unwrap_or(0);
-            if !(1..=max).contains(&given) {
+            let priority = spec[field].as_i64().unwrap_or(0);
+            if !(1..=max).contains(&priority) {
                 let detail = format!("must be positive and less than {max}");
-                errors.push(FieldError::invalid(format!("spec.{field}"), given, detail));
+                errors.push(FieldError::invalid(
+                    format!("spec.{field}"),
+                    priority,
+                    detail,
+                ));
             }
         }
         match is_local(object) {

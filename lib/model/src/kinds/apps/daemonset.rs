@@ -154,16 +154,16 @@ fn check_strategy(strategy: &Value, errors: &mut Errors) {
         "RollingUpdate" if rolling.is_null() => errors.push(FieldError::required(PATH, "")),
         "RollingUpdate" => {
             let is_zero = |field: &str| match &rolling[field] {
-                Value::String(given) => given.trim_end_matches('%').parse() == Ok(0),
-                given => given.as_i64().unwrap_or(0) == 0,
+                Value::String(amount) => amount.trim_end_matches('%').parse() == Ok(0),
+                amount => amount.as_i64().unwrap_or(0) == 0,
             };
             for field in ["maxUnavailable", "maxSurge"] {
                 match rolling[field].as_str() {
-                    Some(given) => {
-                        for problem in name::percent(given) {
+                    Some(amount) => {
+                        for problem in name::percent(amount) {
                             errors.push(FieldError::invalid(
                                 format!("{PATH}.{field}"),
-                                given,
+                                amount,
                                 problem,
                             ));
                         }

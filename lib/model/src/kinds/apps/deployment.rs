@@ -66,8 +66,8 @@ impl Rules for Deployment {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[("status.collisionCount", FieldFormat::NotNegative)];
-        FORMS
+        const FORMATS: FieldFormats = &[("status.collisionCount", FieldFormat::NotNegative)];
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -182,22 +182,22 @@ fn check_rolling_update(rolling: &Value, errors: &mut Errors) {
     for (index, field) in ["maxUnavailable", "maxSurge"].into_iter().enumerate() {
         let path = format!("{PATH}.{field}");
         match &rolling[field] {
-            Value::String(given) => {
-                let problems = name::percent(given);
-                amounts[index] = given.trim_end_matches('%').parse().unwrap_or(0);
+            Value::String(amount) => {
+                let problems = name::percent(amount);
+                amounts[index] = amount.trim_end_matches('%').parse().unwrap_or(0);
                 if problems.is_empty() && field == "maxUnavailable" && amounts[index] > 100 {
                     errors.push(FieldError::invalid(
                         path.clone(),
-                        given.as_str(),
+                        amount.as_str(),
                         "must not be greater than 100%",
                     ));
                 }
                 for problem in problems {
-                    errors.push(FieldError::invalid(path.clone(), given.as_str(), problem));
+                    errors.push(FieldError::invalid(path.clone(), amount.as_str(), problem));
                 }
             }
-            given => {
-                amounts[index] = given.as_i64().unwrap_or(0);
+            amount => {
+                amounts[index] = amount.as_i64().unwrap_or(0);
                 not_negative(rolling, PATH, &[field], errors);
             }
         }

@@ -68,8 +68,8 @@ impl Rules for ReplicaSet {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let chosen = selector(&object["spec"]["selector"]);
-        cells(object, chosen, now)
+        let label_selector = selector(&object["spec"]["selector"]);
+        cells(object, label_selector, now)
     }
 
     fn fields(&self) -> Option<Vec<&str>> {

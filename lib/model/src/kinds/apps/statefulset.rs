@@ -77,11 +77,11 @@ impl Rules for StatefulSet {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             ("spec.serviceName", FieldFormat::LABEL),
             ("spec.volumeClaimTemplates[].spec", FieldFormat::CLAIM),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -101,12 +101,12 @@ impl Rules for StatefulSet {
     }
 
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        let rest = |object: &Value| {
+        let immutable_fields = |object: &Value| {
             let mut spec = object["spec"].clone();
             map_mut(&mut spec).retain(|field, _| !MUTABLE.contains(&field.as_str()));
             spec
         };
-        if rest(new) != rest(old) {
+        if immutable_fields(new) != immutable_fields(old) {
             let detail = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', \
                           'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and \
                           'minReadySeconds' are forbidden";
@@ -162,7 +162,8 @@ fn child_of<'a>(
     map_mut(map.entry(field).or_insert_with(|| json!({})))
 }
 
-/// Returns the spec with a volume added to the pod template for each claim template, as its pods will have.
+/// Returns the spec with one volume added to the pod template for each claim template, matching the pods that the
+/// controller creates.
 fn with_volumes(spec: &Value) -> Value {
     let mut spec = spec.clone();
     let mut seen = BTreeSet::new();
@@ -199,9 +200,9 @@ fn check_strategy(strategy: &Value, errors: &mut Errors) {
             not_negative(rolling, PATH, &["partition"], errors);
             let max_unavailable = &rolling["maxUnavailable"];
             let path = format!("{PATH}.maxUnavailable");
-            if let Some(given) = max_unavailable.as_str() {
-                for problem in name::percent(given) {
-                    errors.push(FieldError::invalid(path.clone(), given, problem));
+            if let Some(percent) = max_unavailable.as_str() {
+                for problem in name::percent(percent) {
+                    errors.push(FieldError::invalid(path.clone(), percent, problem));
                 }
             } else if max_unavailable
                 .as_i64()

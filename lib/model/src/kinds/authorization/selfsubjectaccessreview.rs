@@ -47,7 +47,8 @@ pub(super) fn check_attributes(spec: &Value, errors: &mut Errors) {
     check_selectors(spec, errors);
 }
 
-/// Validates the field and label selectors of a review. Each has either `rawSelector` or `requirements`.
+/// Validates the field and label selectors of a review. Each has either `rawSelector` or `requirements`. The messages
+/// are those of Kubernetes, including their grammar.
 pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
     for field in ["fieldSelector", "labelSelector"] {
         let selector = &spec["resourceAttributes"][field];

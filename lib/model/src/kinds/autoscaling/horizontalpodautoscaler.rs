@@ -53,7 +53,7 @@ impl Rules for HorizontalPodAutoscaler {
         default(spec, "minReplicas", 1);
         if spec
             .get("metrics")
-            .is_none_or(|given| items(given).is_empty())
+            .is_none_or(|input| items(input).is_empty())
         {
             let target =
                 json!({"type": "Utilization", "averageUtilization": DEFAULT_CPU_UTILIZATION});
@@ -62,10 +62,10 @@ impl Rules for HorizontalPodAutoscaler {
         }
         if let Some(behavior) = spec.get_mut("behavior") {
             let percent = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
-            let few = json!({"type": "Pods", "value": 4, "periodSeconds": 15});
+            let four_pods = json!({"type": "Pods", "value": 4, "periodSeconds": 15});
             let up = child(behavior, "scaleUp");
             default(up, "stabilizationWindowSeconds", 0);
-            default_scaling_rules(up, json!([few, percent]));
+            default_scaling_rules(up, json!([four_pods, percent]));
             default_scaling_rules(child(behavior, "scaleDown"), json!([percent]));
         }
     }
@@ -75,11 +75,11 @@ impl Rules for HorizontalPodAutoscaler {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[(
+        const FORMATS: FieldFormats = &[(
             "spec.metrics[].containerResource.name",
             FieldFormat::By(check_container_resource),
         )];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -154,13 +154,13 @@ fn default_scaling_rules(rules: &mut Map<String, Value>, policies: Value) {
 
 fn check_reference(reference: &Value, path: &str, errors: &mut Errors) {
     for field in ["kind", "name"] {
-        let (given, path) = (text(reference, field), format!("{path}.{field}"));
-        if given.is_empty() {
+        let (input, path) = (text(reference, field), format!("{path}.{field}"));
+        if input.is_empty() {
             errors.push(FieldError::required(path, ""));
             continue;
         }
-        for problem in name::path_segment(given) {
-            errors.push(FieldError::invalid(path.clone(), given, problem));
+        for problem in name::path_segment(input) {
+            errors.push(FieldError::invalid(path.clone(), input, problem));
         }
     }
     let version = text(reference, "apiVersion");
@@ -176,21 +176,21 @@ fn check_reference(reference: &Value, path: &str, errors: &mut Errors) {
 
 fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
     let type_ = text(metric, "type");
-    let Some((_, own)) = SOURCES.iter().find(|(known, _)| *known == type_) else {
+    let Some((_, source_field)) = SOURCES.iter().find(|(name, _)| *name == type_) else {
         let path = format!("{path}.type");
         errors.push(match type_ {
             "" => FieldError::required(path, "must specify a metric source type"),
-            other => FieldError::not_supported(path, other, &SOURCES.map(|(known, _)| known)),
+            other => FieldError::not_supported(path, other, &SOURCES.map(|(name, _)| name)),
         });
         return;
     };
-    for (_, other) in SOURCES.iter().filter(|(_, field)| field != own) {
+    for (_, other) in SOURCES.iter().filter(|(_, field)| field != source_field) {
         if !metric[*other].is_null() {
             let detail = "must populate the given metric source only";
             errors.push(FieldError::forbidden(format!("{path}.{other}"), detail));
         }
     }
-    let (source, path) = (&metric[*own], format!("{path}.{own}"));
+    let (source, path) = (&metric[*source_field], format!("{path}.{source_field}"));
     if source.is_null() {
         let detail = "must populate information for the given metric source";
         errors.push(FieldError::required(path, detail));
@@ -201,29 +201,29 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
         check_reference(&source["describedObject"], &path, errors);
     }
     let is_resource = matches!(type_, "ContainerResource" | "Resource");
-    let (named, of_name, what) = match is_resource {
+    let (name_holder, name_path, noun) = match is_resource {
         true => (source, format!("{path}.name"), "resource"),
         false => (&source["metric"], format!("{path}.metric.name"), "metric"),
     };
-    let given = text(named, "name");
-    if given.is_empty() {
-        let detail = format!("must specify a {what} name");
-        errors.push(FieldError::required(of_name, detail));
+    let input = text(name_holder, "name");
+    if input.is_empty() {
+        let detail = format!("must specify a {noun} name");
+        errors.push(FieldError::required(name_path, detail));
     } else if !is_resource {
-        for problem in name::path_segment(given) {
-            errors.push(FieldError::invalid(of_name.clone(), given, problem));
+        for problem in name::path_segment(input) {
+            errors.push(FieldError::invalid(name_path.clone(), input, problem));
         }
     }
     if type_ == "ContainerResource" {
-        let (given, path) = (text(source, "container"), format!("{path}.container"));
-        if given.is_empty() {
+        let (input, path) = (text(source, "container"), format!("{path}.container"));
+        if input.is_empty() {
             errors.push(FieldError::required(
                 path.clone(),
                 "must specify a container",
             ));
         } else {
-            for problem in name::label(given) {
-                errors.push(FieldError::invalid(path.clone(), given, problem));
+            for problem in name::label(input) {
+                errors.push(FieldError::invalid(path.clone(), input, problem));
             }
         }
     }
@@ -232,24 +232,24 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
 
 /// Validates a metric target, which must use a value type that the metric source supports.
 fn check_target(type_: &str, target: &Value, path: &str, errors: &mut Errors) {
-    let of_type = format!("{path}.type");
+    let type_path = format!("{path}.type");
     match text(target, "type") {
         "" => errors.push(FieldError::required(
-            of_type,
+            type_path,
             "must specify a metric target type",
         )),
         "Utilization" | "Value" | "AverageValue" => {}
         other => {
             let detail = "must be either Utilization, Value, or AverageValue";
-            errors.push(FieldError::invalid(of_type, other, detail));
+            errors.push(FieldError::invalid(type_path, other, detail));
         }
     }
     for field in ["value", "averageValue"] {
-        let given = &target[field];
-        let quantity = given.as_str().and_then(|text| Quantity::parse(text).ok());
+        let input = &target[field];
+        let quantity = input.as_str().and_then(|text| Quantity::parse(text).ok());
         if quantity.is_some_and(|it| it.is_zero() || it.is_negative()) {
             let path = format!("{path}.{field}");
-            errors.push(FieldError::invalid(path, given.clone(), "must be positive"));
+            errors.push(FieldError::invalid(path, input.clone(), "must be positive"));
         }
     }
     if let Some(percent) = target["averageUtilization"]
@@ -298,10 +298,10 @@ fn check_rules(rules: &Value, path: &str, errors: &mut Errors) {
     if rules.is_null() {
         return;
     }
-    let mut reject = |field: String, given: i64, detail: String| {
+    let mut reject = |field: String, input: i64, detail: String| {
         errors.push(FieldError::invalid(
             format!("{path}.{field}"),
-            given,
+            input,
             detail,
         ));
     };
@@ -317,13 +317,13 @@ fn check_rules(rules: &Value, path: &str, errors: &mut Errors) {
     let policies = items(&rules["policies"]);
     for (index, policy) in policies.iter().enumerate() {
         for field in ["value", "periodSeconds"] {
-            let given = policy[field].as_i64().unwrap_or(0);
+            let input = policy[field].as_i64().unwrap_or(0);
             let path = format!("policies[{index}].{field}");
-            if given <= 0 {
-                reject(path, given, "must be greater than zero".to_owned());
-            } else if field == "periodSeconds" && given > MAX_PERIOD_SECONDS {
+            if input <= 0 {
+                reject(path, input, "must be greater than zero".to_owned());
+            } else if field == "periodSeconds" && input > MAX_PERIOD_SECONDS {
                 let detail = format!("must be less than or equal to {MAX_PERIOD_SECONDS}");
-                reject(path, given, detail);
+                reject(path, input, detail);
             }
         }
     }
@@ -383,19 +383,19 @@ pub(super) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
 
 /// Formats the Targets column, such as `cpu: 20%/50%, memory: 80Mi/100Mi + 1 more...`.
 fn targets(desired: &[Value], found: &[Value]) -> String {
-    let shown = desired.iter().take(MAX_DISPLAYED_METRICS).enumerate();
-    let shown: Vec<String> = shown
+    let displayed = desired.iter().take(MAX_DISPLAYED_METRICS).enumerate();
+    let displayed: Vec<String> = displayed
         .map(|(index, metric)| format_target(metric, found.get(index).unwrap_or(&Value::Null)))
         .collect();
     match desired.len().saturating_sub(MAX_DISPLAYED_METRICS) {
-        0 => or(&shown.join(", "), "<none>").to_owned(),
-        more => format!("{} + {more} more...", shown.join(", ")),
+        0 => or(&displayed.join(", "), "<none>").to_owned(),
+        more => format!("{} + {more} more...", displayed.join(", ")),
     }
 }
 
 fn format_target(metric: &Value, status: &Value) -> String {
     let type_ = string(metric, "type");
-    let Some((_, field)) = SOURCES.iter().find(|(known, _)| *known == type_) else {
+    let Some((_, field)) = SOURCES.iter().find(|(name, _)| *name == type_) else {
         return "<unknown type>".to_owned();
     };
     let (source, current) = (&metric[*field], &status[*field]["current"]);
@@ -431,9 +431,9 @@ fn check_container_resource(resource: &Value, path: &str, errors: &mut Errors) {
 mod tests {
     use super::*;
 
-    fn validation_errors(given: Value) -> Vec<String> {
+    fn validation_errors(input: Value) -> Vec<String> {
         let mut spec = json!({"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}});
-        for (field, value) in given.as_object().into_iter().flatten() {
+        for (field, value) in input.as_object().into_iter().flatten() {
             spec[field] = value.clone();
         }
         let mut object = json!({ "spec": spec });
@@ -465,16 +465,16 @@ mod tests {
                 },
             })
         );
-        let again = object.clone();
+        let defaulted = object.clone();
         HorizontalPodAutoscaler.default(&mut object);
-        assert_eq!(object, again);
+        assert_eq!(object, defaulted);
     }
 
     #[test]
     fn a_metric_has_one_source_and_one_target() {
         let percent = json!({"type": "Utilization", "averageUtilization": 50});
         let value = json!({"type": "AverageValue", "averageValue": "100m"});
-        for right in [
+        for valid in [
             json!({}),
             metric(
                 "Resource",
@@ -488,10 +488,10 @@ mod tests {
             ),
             json!({"behavior": {"scaleUp": {"selectPolicy": "Disabled", "tolerance": "0.05"}}}),
         ] {
-            assert_eq!(validation_errors(right.clone()), [""; 0], "{right}");
+            assert_eq!(validation_errors(valid.clone()), [""; 0], "{valid}");
         }
         let both = json!({"type": "Utilization", "averageUtilization": 50, "averageValue": "1"});
-        for (wrong, field) in [
+        for (invalid, field) in [
             (json!({"minReplicas": 0}), "spec.minReplicas"),
             (json!({"minReplicas": 4}), "spec.maxReplicas"),
             (json!({"maxReplicas": 0}), "spec.maxReplicas"),
@@ -534,7 +534,7 @@ mod tests {
                 "spec.behavior.scaleDown.policies[0].value",
             ),
         ] {
-            let found = validation_errors(wrong);
+            let found = validation_errors(invalid);
             let desired = format!("{field}: ");
             assert!(
                 found.len() == 1 && found[0].starts_with(&desired),

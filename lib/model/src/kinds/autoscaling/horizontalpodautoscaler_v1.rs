@@ -188,23 +188,23 @@ fn metrics_to_v2(metrics: Option<&Value>, side: &'static str) -> Vec<Value> {
     let convert = |metric: &Value| {
         let mut new = json!({"type": metric["type"]});
         for (_, source) in SOURCES.iter().filter(|(_, it)| !metric[*it].is_null()) {
-            let mut into = json!({});
+            let mut converted = json!({});
             for (old, path) in field_mapping(source, side) {
                 if let Some(value) = metric[*source].get(&old) {
-                    let slot = path.iter().fold(&mut into, |at, name| &mut at[*name]);
+                    let slot = path.iter().fold(&mut converted, |at, name| &mut at[*name]);
                     *slot = value.clone();
                 }
             }
             if side == "target" {
-                let has = |amount: &str| !into[side][amount].is_null();
+                let has = |amount: &str| !converted[side][amount].is_null();
                 let type_ = match (has("averageUtilization"), has("averageValue")) {
                     (true, _) => "Utilization",
                     (false, true) => "AverageValue",
                     (false, false) => "Value",
                 };
-                into[side]["type"] = type_.into();
+                converted[side]["type"] = type_.into();
             }
-            new[*source] = into;
+            new[*source] = converted;
         }
         new
     };
@@ -216,14 +216,14 @@ fn metrics_to_v1<'a>(metrics: impl Iterator<Item = &'a Value>, side: &'static st
     let convert = |metric: &Value| {
         let mut old = json!({"type": metric["type"]});
         for (_, source) in SOURCES.iter().filter(|(_, it)| !metric[*it].is_null()) {
-            let mut into = Map::new();
+            let mut converted = Map::new();
             for (name, path) in field_mapping(source, side) {
                 let value = path.iter().fold(&metric[*source], |at, name| &at[*name]);
                 if !value.is_null() {
-                    into.insert(name, value.clone());
+                    converted.insert(name, value.clone());
                 }
             }
-            old[*source] = into.into();
+            old[*source] = converted.into();
         }
         old
     };
@@ -255,21 +255,21 @@ mod tests {
                 "conditions": [{"type": "AbleToScale", "status": "True"}],
             },
         });
-        let mut seen = object.clone();
-        HorizontalPodAutoscaler.to_served(&mut seen);
-        assert_eq!(seen["spec"], json!({"maxReplicas": 3, CPU_TARGET: 50}));
+        let mut served = object.clone();
+        HorizontalPodAutoscaler.to_served(&mut served);
+        assert_eq!(served["spec"], json!({"maxReplicas": 3, CPU_TARGET: 50}));
         assert_eq!(
-            seen["status"],
+            served["status"],
             json!({"currentReplicas": 0, "desiredReplicas": 2, CPU_CURRENT: 20})
         );
-        let others = seen["metadata"]["annotations"][METRICS].as_str().unwrap();
+        let others = served["metadata"]["annotations"][METRICS].as_str().unwrap();
         assert_eq!(
             serde_json::from_str::<Value>(others).unwrap()[0],
             json!({"type": "Pods", "pods": {
                 "metricName": "hits", "selector": {"matchLabels": {"a": "b"}}, "targetAverageValue": "5"}})
         );
-        HorizontalPodAutoscaler.to_stored(&mut seen);
-        assert_eq!(seen, object);
+        HorizontalPodAutoscaler.to_stored(&mut served);
+        assert_eq!(served, object);
     }
 
     #[test]

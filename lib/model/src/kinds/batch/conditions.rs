@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::validate::{items, text};
 
 /// Returns true if the condition is present with the status `True`.
-pub(super) fn has(status: &Value, condition: &str) -> bool {
+pub(super) fn has_condition(status: &Value, condition: &str) -> bool {
     items(&status["conditions"])
         .iter()
         .any(|it| text(it, "type") == condition && text(it, "status") == "True")

@@ -151,25 +151,25 @@ impl Rules for CronJob {
     }
 }
 
-/// Defaults only the pod template. Job defaults are applied when each Job is created.
+/// Applies the defaults to the pod template only. Job defaults are applied when each Job is created.
 fn default_pod_template(spec: &mut serde_json::Map<String, Value>) {
     crate::defaults::template(spec);
 }
 
 fn check_schedule(spec: &Value, errors: &mut Errors) {
     const PATH: &str = "spec.schedule";
-    let (given, zone) = (text(spec, "schedule"), &spec["timeZone"]);
-    if given.is_empty() {
+    let (schedule, zone) = (text(spec, "schedule"), &spec["timeZone"]);
+    if schedule.is_empty() {
         errors.push(FieldError::required(PATH, ""));
-    } else if given.contains("TZ") {
+    } else if schedule.contains("TZ") {
         let detail = if zone.is_null() {
             "cannot use TZ or CRON_TZ in schedule, use timeZone field instead"
         } else {
             "cannot use both timeZone field and TZ or CRON_TZ in schedule"
         };
-        errors.push(FieldError::invalid(PATH, given, detail));
-    } else if let Err(error) = Schedule::parse(given) {
-        errors.push(FieldError::invalid(PATH, given, error.to_string()));
+        errors.push(FieldError::invalid(PATH, schedule, detail));
+    } else if let Err(error) = Schedule::parse(schedule) {
+        errors.push(FieldError::invalid(PATH, schedule, error.to_string()));
     }
     let Some(name) = zone.as_str() else { return };
     let detail = match name {

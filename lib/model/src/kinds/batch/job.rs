@@ -49,12 +49,12 @@ impl Rules for Job {
             .filter(|labels| labels.as_object().is_some_and(|map| !map.is_empty()))
             .cloned();
         let metadata = meta::metadata_mut(object);
-        let has_own = metadata
+        let has_labels = metadata
             .get("labels")
             .and_then(Value::as_object)
             .is_some_and(|map| !map.is_empty());
         if let Some(labels) = labels
-            && !has_own
+            && !has_labels
         {
             metadata.insert("labels".to_owned(), labels);
         }
@@ -92,7 +92,7 @@ impl Rules for Job {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             (
                 "spec.managedBy",
                 FieldFormat::Filled(crate::validate::name::domain_path),
@@ -116,7 +116,7 @@ impl Rules for Job {
             ("status.uncountedTerminatedPods.succeeded", FieldFormat::Set),
             ("status.uncountedTerminatedPods.failed", FieldFormat::Set),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -128,15 +128,15 @@ impl Rules for Job {
             errors.push(FieldError::required("spec.selector", ""));
         } else {
             metadata::selector(selector, "spec.selector", errors);
-            workload::selected(spec, errors);
+            workload::check_selector_matches(spec, errors);
         }
         let last = spec["completions"].as_i64().unwrap_or(0) - 1;
         if is_indexed(spec) && last >= 0 {
-            let own = meta::name(object);
-            for problem in name::label(&format!("{own}-{last}")) {
+            let job_name = meta::name(object);
+            for problem in name::label(&format!("{job_name}-{last}")) {
                 let detail =
                     format!("will not able to create pod with invalid DNS label: {problem}");
-                errors.push(FieldError::invalid("metadata.name", own, detail));
+                errors.push(FieldError::invalid("metadata.name", job_name, detail));
             }
         }
     }
@@ -258,12 +258,12 @@ pub(super) fn default_spec(spec: &mut serde_json::Map<String, Value>) {
     default(spec, "suspend", false);
     default(spec, "manualSelector", false);
     let has_policy = spec.contains_key("podFailurePolicy");
-    let replaced = if has_policy {
+    let replacement_policy = if has_policy {
         "Failed"
     } else {
         "TerminatingOrFailed"
     };
-    default(spec, "podReplacementPolicy", replaced);
+    default(spec, "podReplacementPolicy", replacement_policy);
     let policy = spec
         .get_mut("podFailurePolicy")
         .and_then(Value::as_object_mut);
@@ -295,11 +295,11 @@ fn check_generated_labels(object: &Value, errors: &mut Errors) {
     ] {
         for key in keys {
             generated[key] = value.into();
-            let given = text(labels, key);
-            if given != value {
+            let input = text(labels, key);
+            if input != value {
                 errors.push(FieldError::invalid(
                     format!("spec.template.metadata.labels[{key}]"),
-                    given,
+                    input,
                     format!("must be '{value}'"),
                 ));
             }
@@ -392,12 +392,12 @@ fn check_indexed(spec: &Value, path: &str, errors: &mut Errors) {
         return;
     };
     let mut check_max = |field: &str, limit: i64, detail: String| {
-        if let Some(given) = spec[field].as_i64()
-            && given > limit
+        if let Some(input) = spec[field].as_i64()
+            && input > limit
         {
             errors.push(FieldError::invalid(
                 format!("{path}.{field}"),
-                given,
+                input,
                 detail,
             ));
         }
@@ -440,8 +440,8 @@ fn check_failure_policy(spec: &Value, path: &str, errors: &mut Errors) {
                 detail,
             ));
         } else {
-            let known = ["Count", "FailIndex", "FailJob", "Ignore"];
-            one_of(rule, &path, "action", &known, errors);
+            let actions = ["Count", "FailIndex", "FailJob", "Ignore"];
+            one_of(rule, &path, "action", &actions, errors);
         }
         let (codes, conditions) = (&rule["onExitCodes"], items(&rule["onPodConditions"]));
         match (codes.is_null(), conditions.is_empty()) {
@@ -473,27 +473,35 @@ fn check_exit_codes(codes: &Value, path: &str, containers: &[&str], errors: &mut
         ));
     }
     let values = items(&codes["values"]);
-    let at = format!("{path}.values");
+    let values_path = format!("{path}.values");
     if values.is_empty() {
         errors.push(FieldError::invalid(
-            at,
+            values_path,
             json!([]),
             "at least one value is required",
         ));
         return;
     }
     if values.len() > MAX_EXIT_CODES {
-        errors.push(FieldError::too_many(at, values.len(), MAX_EXIT_CODES));
+        errors.push(FieldError::too_many(
+            values_path,
+            values.len(),
+            MAX_EXIT_CODES,
+        ));
         return;
     }
     for (index, value) in values.iter().enumerate() {
         if *value == 0 && text(codes, "operator") == "In" {
             let detail = "must not be 0 for the In operator";
-            errors.push(FieldError::invalid(format!("{at}[{index}]"), 0, detail));
+            errors.push(FieldError::invalid(
+                format!("{values_path}[{index}]"),
+                0,
+                detail,
+            ));
         }
         if values[..index].contains(value) {
             errors.push(FieldError::duplicate(
-                format!("{at}[{index}]"),
+                format!("{values_path}[{index}]"),
                 value.clone(),
             ));
         }
@@ -524,23 +532,23 @@ fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
             let detail = "at least one of succeededCount or succeededIndexes must be specified";
             errors.push(FieldError::required(path.clone(), detail));
         }
-        let mut named = completions;
-        if let Some(given) = rule["succeededIndexes"].as_str() {
-            match Indexes::parse(given, completions) {
-                Ok(found) => named = found.count(),
+        let mut index_count = completions;
+        if let Some(input) = rule["succeededIndexes"].as_str() {
+            match Indexes::parse(input, completions) {
+                Ok(found) => index_count = found.count(),
                 Err(detail) => errors.push(FieldError::invalid(
                     format!("{path}.succeededIndexes"),
-                    given,
+                    input,
                     format!("error parsing succeededIndexes: {detail}"),
                 )),
             }
         }
         not_negative(rule, &path, &["succeededCount"], errors);
         if let Some(count) = rule["succeededCount"].as_i64()
-            && count > named
+            && count > index_count
         {
             let detail = format!(
-                "must be less than or equal to {named} (the number of indexes in the specified succeededIndexes field)"
+                "must be less than or equal to {index_count} (the number of indexes in the specified succeededIndexes field)"
             );
             errors.push(FieldError::invalid(
                 format!("{path}.succeededCount"),
@@ -554,7 +562,7 @@ fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
 /// Copies the scheduling directives from the old template, so that the immutability check ignores them. They are
 /// mutable while a suspended Job has never started.
 fn copy_scheduling_directives(template: &mut Value, old: &Value) {
-    let take = |new: &mut Value, old: &Value, fields: &[&str]| {
+    let copy_fields = |new: &mut Value, old: &Value, fields: &[&str]| {
         let new = map_mut(new);
         for field in fields {
             match old.get(*field) {
@@ -563,13 +571,13 @@ fn copy_scheduling_directives(template: &mut Value, old: &Value) {
             };
         }
     };
-    let of_pods = ["affinity", "nodeSelector", "schedulingGates", "tolerations"];
-    take(child_value(template, "spec"), &old["spec"], &of_pods);
-    let of_metadata = ["annotations", "labels"];
-    take(
+    let spec_fields = ["affinity", "nodeSelector", "schedulingGates", "tolerations"];
+    copy_fields(child_value(template, "spec"), &old["spec"], &spec_fields);
+    let metadata_fields = ["annotations", "labels"];
+    copy_fields(
         child_value(template, "metadata"),
         &old["metadata"],
-        &of_metadata,
+        &metadata_fields,
     );
 }
 
@@ -580,7 +588,7 @@ fn child_value<'a>(object: &'a mut Value, field: &str) -> &'a mut Value {
 /// Returns the Job's status as `kubectl get` shows it.
 fn state(object: &Value) -> &'static str {
     let status = &object["status"];
-    let is_true = |condition| conditions::has(status, condition);
+    let is_true = |condition| conditions::has_condition(status, condition);
     match () {
         () if is_true("Complete") => "Complete",
         () if is_true("Failed") => "Failed",
@@ -593,11 +601,13 @@ fn state(object: &Value) -> &'static str {
 }
 
 fn duration(status: &Value, now: jiff::Timestamp) -> String {
-    let at = |field: &str| status[field].as_str()?.parse::<jiff::Timestamp>().ok();
-    match at("startTime") {
-        Some(started) => {
-            human_duration(at("completionTime").unwrap_or(now).duration_since(started))
-        }
+    let values_path = |field: &str| status[field].as_str()?.parse::<jiff::Timestamp>().ok();
+    match values_path("startTime") {
+        Some(started) => human_duration(
+            values_path("completionTime")
+                .unwrap_or(now)
+                .duration_since(started),
+        ),
         None => String::new(),
     }
 }

@@ -1,9 +1,9 @@
-//! Validates the consistency of a Job's status. This also binds external controllers (`managedBy`), because clients
-//! rely on the status to detect completion.
+//! Validates the consistency of a Job's status. The rules also apply to external controllers (`managedBy`), because
+//! clients rely on the status to detect completion.
 
 use serde_json::Value;
 
-use super::conditions::has;
+use super::conditions::has_condition;
 use super::job::is_indexed;
 use crate::indexes::Indexes;
 use crate::kinds::rules::Errors;
@@ -38,14 +38,14 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     }
     // Skip unchanged indexes: `completions` may have been lowered since they were written.
     for field in ["completedIndexes", "failedIndexes"] {
-        let given = text(status, field);
-        if given.is_empty() || status[field] == old["status"][field] {
+        let indexes = text(status, field);
+        if indexes.is_empty() || status[field] == old["status"][field] {
             continue;
         }
         if !is_indexed(&new["spec"]) {
             let detail = format!("cannot set non-empty {field} when non-indexed completion mode");
             reject(status, field, &detail, errors);
-        } else if let Err(error) = Indexes::parse(given, number(&new["spec"], "completions")) {
+        } else if let Err(error) = Indexes::parse(indexes, number(&new["spec"], "completions")) {
             reject(
                 status,
                 field,
@@ -68,12 +68,14 @@ fn reject(status: &Value, field: &str, detail: &str, errors: &mut Errors) {
 }
 
 fn check_conditions(status: &Value, old: &Value, errors: &mut Errors) {
-    for (terminal, interim, noun) in TERMINAL_CONDITIONS {
-        if has(old, terminal) && !has(status, terminal) {
-            let detail = format!("cannot disable the {terminal}=True condition of a {noun} job");
+    for (terminal, interim, adjective) in TERMINAL_CONDITIONS {
+        if has_condition(old, terminal) && !has_condition(status, terminal) {
+            let detail =
+                format!("cannot disable the {terminal}=True condition of a {adjective} job");
             reject(status, "conditions", &detail, errors);
         }
-        let lacks_interim = |status| has(status, terminal) && !has(status, interim);
+        let lacks_interim =
+            |status| has_condition(status, terminal) && !has_condition(status, interim);
         if lacks_interim(status) && !lacks_interim(old) {
             let detail = format!(
                 "cannot set {terminal}=True condition without the {interim}=true condition"
@@ -81,7 +83,7 @@ fn check_conditions(status: &Value, old: &Value, errors: &mut Errors) {
             reject(status, "conditions", &detail, errors);
         }
     }
-    if has(status, "Complete") && has(status, "Failed") {
+    if has_condition(status, "Complete") && has_condition(status, "Failed") {
         let detail = "cannot set Complete=True and Failed=true conditions";
         reject(status, "conditions", detail, errors);
     }
@@ -90,7 +92,7 @@ fn check_conditions(status: &Value, old: &Value, errors: &mut Errors) {
 /// Validates that a finished Job has its start and completion times and no active or terminating pods.
 fn check_finished(job: &Value, errors: &mut Errors) {
     let status = &job["status"];
-    let is_complete = has(status, "Complete");
+    let is_complete = has_condition(status, "Complete");
     if is_complete && status["completionTime"].is_null() {
         let detail = "completionTime is required for Complete jobs";
         errors.push(FieldError::required("status.completionTime", detail));
@@ -98,10 +100,10 @@ fn check_finished(job: &Value, errors: &mut Errors) {
         let detail = "cannot set completionTime when there is no Complete=True condition";
         reject(status, "completionTime", detail, errors);
     }
-    if !is_complete && !has(status, "Failed") {
+    if !is_complete && !has_condition(status, "Failed") {
         return;
     }
-    // A suspended Job with nothing to do can finish without having started.
+    // A suspended Job with no pods to run can finish without having started.
     if status["startTime"].is_null() && job["spec"]["suspend"] != true {
         let detail = "startTime is required for finished job";
         errors.push(FieldError::required("status.startTime", detail));

@@ -48,11 +48,12 @@ impl Rules for CertificateSigningRequest {
 
     /// A status update cannot modify an existing `Approved` or `Denied` condition.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
-        let decided = |condition: &Value| APPROVAL_CONDITIONS.contains(&text(condition, "type"));
+        let is_decision =
+            |condition: &Value| APPROVAL_CONDITIONS.contains(&text(condition, "type"));
         let Some(new) = new["status"]["conditions"].as_array_mut() else {
             return;
         };
-        for condition in new.iter_mut().filter(|condition| decided(condition)) {
+        for condition in new.iter_mut().filter(|condition| is_decision(condition)) {
             let decision = condition["type"].clone();
             let mut stored = conditions(old).iter();
             if let Some(stored) = stored.find(|stored| stored["type"] == decision) {
@@ -233,10 +234,10 @@ mod tests {
         let mut errors = Errors::new();
         CertificateSigningRequest.validate(&request(), &mut errors);
         assert_eq!(errors, []);
-        let mut wrong = request();
-        wrong["spec"] = json!({"signerName": "somebody", "expirationSeconds": 599,
+        let mut invalid = request();
+        invalid["spec"] = json!({"signerName": "somebody", "expirationSeconds": 599,
             "usages": ["client auth", "client auth", "flying"]});
-        CertificateSigningRequest.validate(&wrong, &mut errors);
+        CertificateSigningRequest.validate(&invalid, &mut errors);
         let paths = [
             "spec.usages[1]",
             "spec.usages[2]",

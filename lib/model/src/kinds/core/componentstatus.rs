@@ -41,14 +41,14 @@ impl Rules for ComponentStatus {
         let mut conditions = list(object, "conditions").iter();
         let healthy = conditions.find(|it| it["type"] == "Healthy");
         let healthy = healthy.unwrap_or(&Value::Null);
-        let shown = match string(healthy, "status") {
+        let displayed = match string(healthy, "status") {
             "True" => "Healthy",
             "False" => "Unhealthy",
             _ => "Unknown",
         };
         vec![
             meta::name(object).into(),
-            shown.into(),
+            displayed.into(),
             string(healthy, "message").into(),
             string(healthy, "error").into(),
         ]
@@ -63,16 +63,16 @@ mod tests {
 
     #[test]
     fn component_is_healthy_unhealthy_or_unknown() {
-        let shown = |status: &str| {
+        let displayed = |status: &str| {
             let condition = json!({"type": "Healthy", "status": status, "message": "ok"});
             let object = json!({"metadata": {"name": "scheduler"}, "conditions": [condition]});
             ComponentStatus.cells(&object, jiff::Timestamp::UNIX_EPOCH)
         };
         assert_eq!(
-            shown("True"),
+            displayed("True"),
             ["scheduler", "Healthy", "ok", ""].map(Value::from)
         );
-        assert_eq!(shown("False")[1], "Unhealthy");
-        assert_eq!(shown("")[1], "Unknown");
+        assert_eq!(displayed("False")[1], "Unhealthy");
+        assert_eq!(displayed("")[1], "Unknown");
     }
 }

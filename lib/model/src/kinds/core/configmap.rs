@@ -74,7 +74,7 @@ impl Rules for ConfigMap {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Data", "Number of entries."),
+            Column::text("Data", "The number of entries."),
             Column::AGE,
         ]
     }

@@ -43,7 +43,7 @@ impl Rules for Endpoints {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             ("subsets[].addresses[].hostname", FieldFormat::LABEL),
             (
                 "subsets[].addresses[].nodeName",
@@ -56,7 +56,7 @@ impl Rules for Endpoints {
             ),
             ("subsets[].ports[].appProtocol", FieldFormat::QUALIFIED),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -77,17 +77,21 @@ impl Rules for Endpoints {
                     );
                 }
             }
-            let all = items(&subset["ports"]);
-            for (index, port) in all.iter().enumerate() {
+            let entries = items(&subset["ports"]);
+            for (index, port) in entries.iter().enumerate() {
                 let path = format!("{path}.ports[{index}]");
-                let own = text(port, "name");
-                if own.is_empty() {
-                    if all.len() > 1 {
+                let port_name = text(port, "name");
+                if port_name.is_empty() {
+                    if entries.len() > 1 {
                         errors.push(FieldError::required(format!("{path}.name"), ""));
                     }
                 } else {
-                    for problem in name::label(own) {
-                        errors.push(FieldError::invalid(format!("{path}.name"), own, problem));
+                    for problem in name::label(port_name) {
+                        errors.push(FieldError::invalid(
+                            format!("{path}.name"),
+                            port_name,
+                            problem,
+                        ));
                     }
                 }
                 let number = port["port"].as_i64().unwrap_or(0);
@@ -102,7 +106,7 @@ impl Rules for Endpoints {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Endpoints", "Addresses and ports that are ready."),
+            Column::text("Endpoints", "The ready addresses and ports."),
             Column::AGE,
         ]
     }
@@ -136,20 +140,20 @@ fn endpoints(object: &Value) -> String {
     if subsets.is_empty() {
         return "<none>".to_string();
     }
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for subset in subsets {
         let addresses = list(subset, "addresses")
             .iter()
             .map(|address| string(address, "ip"));
         let ports = list(subset, "ports");
         if ports.is_empty() {
-            all.extend(addresses.map(String::from));
+            entries.extend(addresses.map(String::from));
         } else {
             for port in ports {
                 let port = number(port, "port");
-                all.extend(addresses.clone().map(|address| host_port(address, port)));
+                entries.extend(addresses.clone().map(|address| host_port(address, port)));
             }
         }
     }
-    abridged(&all, "")
+    abridged(&entries, "")
 }

@@ -80,11 +80,11 @@ impl Rules for Event {
 /// `default` or `kube-system`.
 fn check_namespace(object: &Value, errors: &mut Errors) {
     let namespace = text(&object["involvedObject"], "namespace");
-    let own = meta::namespace(object);
+    let event_namespace = meta::namespace(object);
     let is_allowed = match namespace {
-        "" => own == "default" || own == "kube-system",
+        "" => event_namespace == "default" || event_namespace == "kube-system",
         // A new-style event, which has `eventTime`, may be in any namespace.
-        namespace => namespace == own || !object["eventTime"].is_null(),
+        namespace => namespace == event_namespace || !object["eventTime"].is_null(),
     };
     if !is_allowed {
         errors.push(FieldError::invalid(
@@ -114,11 +114,11 @@ fn check_new_style_fields(object: &Value, errors: &mut Errors) {
         ("reason", true, MAX_SHORT_FIELD_BYTES),
         ("message", false, MAX_MESSAGE_BYTES),
     ] {
-        let given = text(object, field);
-        if required && given.is_empty() {
+        let value = text(object, field);
+        if required && value.is_empty() {
             errors.push(FieldError::required(field, ""));
         }
-        if given.len() > max {
+        if value.len() > max {
             let detail = format!("can have at most {max} characters");
             errors.push(FieldError::invalid(field, "", detail));
         }
@@ -127,8 +127,8 @@ fn check_new_style_fields(object: &Value, errors: &mut Errors) {
 
 pub(in crate::kinds) fn columns() -> Vec<Column<'static>> {
     vec![
-        Column::text("Last Seen", "Time since the event last occurred."),
-        Column::text("Type", "Normal or Warning."),
+        Column::text("Last Seen", "The time since the event last occurred."),
+        Column::text("Type", "The event type: Normal or Warning."),
         Column::text("Reason", "A short, machine-readable reason."),
         Column::text("Object", "The object that the event is about."),
         Column::wide(
@@ -137,7 +137,7 @@ pub(in crate::kinds) fn columns() -> Vec<Column<'static>> {
         ),
         Column::wide("Source", "The component that reported the event."),
         Column::text("Message", "A human-readable description."),
-        Column::wide("First Seen", "Time since the event first occurred."),
+        Column::wide("First Seen", "The time since the event first occurred."),
         Column::wide("Count", "The number of occurrences."),
         Column {
             priority: 1,
@@ -147,7 +147,7 @@ pub(in crate::kinds) fn columns() -> Vec<Column<'static>> {
 }
 
 /// Returns an event field by its core/v1 name or, failing that, by its `events.k8s.io` name.
-fn either<'a>(object: &'a Value, core: &str, events: &str) -> &'a Value {
+fn field_in_either_group<'a>(object: &'a Value, core: &str, events: &str) -> &'a Value {
     match &object[core] {
         Value::Null => &object[events],
         value => value,
@@ -156,7 +156,11 @@ fn either<'a>(object: &'a Value, core: &str, events: &str) -> &'a Value {
 
 pub(in crate::kinds) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
     let name = meta::name(object);
-    let text = |core: &str, events: &str| either(object, core, events).as_str().unwrap_or_default();
+    let text = |core: &str, events: &str| {
+        field_in_either_group(object, core, events)
+            .as_str()
+            .unwrap_or_default()
+    };
     let first = or(
         text("firstTimestamp", "deprecatedFirstTimestamp"),
         text("eventTime", "eventTime"),
@@ -166,16 +170,16 @@ pub(in crate::kinds) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value
     let (last, count) = if series.is_object() {
         (string(series, "lastObservedTime"), number(series, "count"))
     } else {
-        let count = either(object, "count", "deprecatedCount").as_i64();
+        let count = field_in_either_group(object, "count", "deprecatedCount").as_i64();
         (last, count.filter(|count| *count > 0).unwrap_or(1))
     };
-    let involved = either(object, "involvedObject", "regarding");
+    let involved = field_in_either_group(object, "involvedObject", "regarding");
     let kind = string(involved, "kind").to_lowercase();
     let target = match string(involved, "name") {
         "" => kind,
         name => format!("{kind}/{name}"),
     };
-    let source = either(object, "source", "deprecatedSource");
+    let source = field_in_either_group(object, "source", "deprecatedSource");
     let component = or(
         string(source, "component"),
         text("reportingComponent", "reportingController"),

@@ -71,7 +71,7 @@ impl Rules for LimitRange {
     }
 }
 
-/// Copies the resources that `field` lacks from `source`.
+/// Copies into `field` the entries of `source` for resources that `field` does not list.
 fn fill(item: &mut Value, field: &str, source: &str) {
     let Some(source) = item[source].as_object().cloned() else {
         return;
@@ -95,25 +95,25 @@ fn check_type(type_: &str, path: &str, errors: &mut Errors) {
 }
 
 fn check_item(item: &Value, type_: &str, path: &str, errors: &mut Errors) {
-    let mut named: Vec<&str> = Vec::new();
+    let mut resource_names: Vec<&str> = Vec::new();
     let mut seen = BTreeSet::new();
-    for side in LIMIT_FIELDS {
-        let amounts = item[side].as_object();
-        if type_ == "Pod" && side.starts_with("default") {
+    for field in LIMIT_FIELDS {
+        let amounts = item[field].as_object();
+        if type_ == "Pod" && field.starts_with("default") {
             if amounts.is_some_and(|amounts| !amounts.is_empty()) {
                 let detail = "may not be specified when `type` is 'Pod'";
-                errors.push(FieldError::forbidden(format!("{path}.{side}"), detail));
+                errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
             }
             continue;
         }
         for resource in amounts.into_iter().flatten().map(|(resource, _)| resource) {
-            let path = format!("{path}.{side}[{resource}]");
+            let path = format!("{path}.{field}[{resource}]");
             match type_ {
                 "Pod" | "Container" => resources::container_resource_name(resource, &path, errors),
                 _ => resources::resource_name(resource, &path, errors),
             };
             if seen.insert(resource) {
-                named.push(resource);
+                resource_names.push(resource);
             }
         }
     }
@@ -125,21 +125,21 @@ fn check_item(item: &Value, type_: &str, path: &str, errors: &mut Errors) {
             "either minimum or maximum storage value is required, but neither was provided";
         errors.push(FieldError::required(format!("{path}.limits"), detail));
     }
-    for resource in named {
+    for resource in resource_names {
         check_resource(item, resource, path, errors);
     }
 }
 
 /// Validates that the bounds, defaults and ratio of one resource are consistent.
 fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors) {
-    let of = |side: &str| Quantity::parse(item[side][resource].as_str()?).ok();
-    let mut reject = |side: &str, value: Quantity, detail: String| {
-        let path = format!("{path}.{side}[{resource}]");
+    let quantity = |field: &str| Quantity::parse(item[field][resource].as_str()?).ok();
+    let mut reject = |field: &str, value: Quantity, detail: String| {
+        let path = format!("{path}.{field}[{resource}]");
         errors.push(FieldError::invalid(path, value.to_string(), detail));
     };
-    let [max, min, default, request, ratio] = LIMIT_FIELDS.map(of);
+    let [max, min, default, request, ratio] = LIMIT_FIELDS.map(quantity);
     // Each row: the lower value, the upper value, their names in the message, and the field and value to report.
-    for (low, high, names, side, reported) in [
+    for (low, high, names, field, reported) in [
         (min, max, ("min", "max"), "min", min),
         (
             min,
@@ -170,7 +170,7 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
         {
             let (one, other) = names;
             let detail = format!("{one} value {low} is greater than {other} value {high}");
-            reject(side, reported, detail);
+            reject(field, reported, detail);
         }
     }
     let Some(ratio) = ratio else { return };
@@ -183,11 +183,12 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
             clippy::cast_precision_loss,
             reason = "the message shows only six decimals"
         )]
-        let widest = max.nanos() as f64 / min.nanos() as f64;
+        let max_ratio = max.nanos() as f64 / min.nanos() as f64;
         // Compare with both sides multiplied by the minimum, to avoid rounding.
-        let is_wider = ratio.milli().saturating_mul(min.nanos()) > max.nanos().saturating_mul(1000);
-        if is_wider || min.is_negative() {
-            let detail = format!("ratio {ratio} is greater than max/min = {widest:.6}");
+        let exceeds_max_ratio =
+            ratio.milli().saturating_mul(min.nanos()) > max.nanos().saturating_mul(1000);
+        if exceeds_max_ratio || min.is_negative() {
+            let detail = format!("ratio {ratio} is greater than max/min = {max_ratio:.6}");
             reject("maxLimitRequestRatio", ratio, detail);
         }
     }

@@ -57,7 +57,7 @@ impl Rules for Namespace {
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         // Only the `finalize` subresource can remove `spec.finalizers`.
-        crate::strategy::keep(new, old, "spec");
+        crate::strategy::restore_field(new, old, "spec");
         let name = meta::name(old).to_owned();
         meta::set_label(new, NAME_LABEL, &name);
     }
@@ -67,8 +67,9 @@ impl Rules for Namespace {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[("spec.finalizers[]", FieldFormat::Filled(name::finalizer))];
-        FORMS
+        const FORMATS: FieldFormats =
+            &[("spec.finalizers[]", FieldFormat::Filled(name::finalizer))];
+        FORMATS
     }
 
     fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {

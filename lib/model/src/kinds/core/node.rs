@@ -41,8 +41,8 @@ pub fn may_label_itself(key: &str) -> bool {
         "topology.kubernetes.io/zone",
     ];
     let domain = key.split_once('/').map_or("", |(domain, _)| domain);
-    let is_in = |of: &str| {
-        let rest = domain.strip_suffix(of);
+    let is_in = |parent_domain: &str| {
+        let rest = domain.strip_suffix(parent_domain);
         rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
     };
     if is_in("node-restriction.kubernetes.io") {
@@ -93,12 +93,12 @@ impl Rules for Node {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             ("spec.podCIDRs", FieldFormat::Set),
             ("spec.podCIDRs[]", FieldFormat::Filled(name::range)),
             ("status.addresses", FieldFormat::Set),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -136,12 +136,12 @@ impl Rules for Node {
             Column::text("Status", "Whether the node is ready and schedulable."),
             Column::text("Roles", "The roles in the node's labels."),
             Column::AGE,
-            Column::text("Version", "Version of the node agent."),
-            Column::wide("Internal-IP", "Address inside the cluster."),
-            Column::wide("External-IP", "Address outside the cluster."),
-            Column::wide("OS-Image", "Operating system of the node."),
-            Column::wide("Kernel-Version", "Kernel of the node."),
-            Column::wide("Container-Runtime", "Container runtime of the node."),
+            Column::text("Version", "The version of the node agent."),
+            Column::wide("Internal-IP", "The node's IP address inside the cluster."),
+            Column::wide("External-IP", "The node's IP address outside the cluster."),
+            Column::wide("OS-Image", "The operating system of the node."),
+            Column::wide("Kernel-Version", "The kernel version of the node."),
+            Column::wide("Container-Runtime", "The container runtime of the node."),
         ]
     }
 
@@ -210,7 +210,7 @@ impl Rules for Node {
 fn adds_secondary_cidr(before: &[Value], now: &[Value]) -> bool {
     let is_ipv6 = |cidr: &Value| cidr.as_str().is_some_and(|cidr| cidr.contains(':'));
     match (before, now) {
-        ([had], [first, second]) => had == first && is_ipv6(first) != is_ipv6(second),
+        ([existing], [first, second]) => existing == first && is_ipv6(first) != is_ipv6(second),
         _ => false,
     }
 }
@@ -227,11 +227,11 @@ mod tests {
             Node.validate_update(&node(now), &node(before), &mut errors);
             errors.len()
         };
-        let own = json!(["10.42.0.0/24"]);
-        assert_eq!(error_count(json!([]), own.clone()), 0);
-        assert_eq!(error_count(own.clone(), own.clone()), 0);
+        let primary = json!(["10.42.0.0/24"]);
+        assert_eq!(error_count(json!([]), primary.clone()), 0);
+        assert_eq!(error_count(primary.clone(), primary.clone()), 0);
         let both = json!(["10.42.0.0/24", "fd42::/64"]);
-        assert_eq!(error_count(own.clone(), both.clone()), 0);
+        assert_eq!(error_count(primary.clone(), both.clone()), 0);
         for other in [
             json!(["10.42.1.0/24"]),
             json!([]),
@@ -239,9 +239,9 @@ mod tests {
             json!(["10.42.0.0/24", "10.42.1.0/24"]),
             json!(["10.42.0.0/24", "fd42::/64", "fd43::/64"]),
         ] {
-            assert_eq!(error_count(own.clone(), other.clone()), 1, "{other}");
+            assert_eq!(error_count(primary.clone(), other.clone()), 1, "{other}");
         }
-        assert_eq!(error_count(both, own), 1);
+        assert_eq!(error_count(both, primary), 1);
     }
 
     #[test]

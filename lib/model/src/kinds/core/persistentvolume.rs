@@ -52,8 +52,8 @@ fn sources(spec: &Value) -> Vec<(&str, &Value)> {
         .collect()
 }
 
-fn check_not_empty(given: &Value, path: &str, errors: &mut Errors) {
-    if given == "" {
+fn check_not_empty(value: &Value, path: &str, errors: &mut Errors) {
+    if value == "" {
         errors.push(FieldError::required(path, "an empty string is disallowed"));
     }
 }
@@ -73,7 +73,7 @@ impl Rules for PersistentVolume {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             (
                 "spec.volumeAttributesClassName",
                 FieldFormat::By(check_not_empty),
@@ -102,7 +102,7 @@ impl Rules for PersistentVolume {
             ("spec.csi.nodeExpandSecretRef.name", FieldFormat::SUBDOMAIN),
             ("spec.csi.nodeExpandSecretRef.namespace", FieldFormat::LABEL),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -110,11 +110,11 @@ impl Rules for PersistentVolume {
         claim::access_modes(spec, "spec", "", errors);
         let capacity = &spec["capacity"];
         let storage = &capacity["storage"];
-        let kinds = capacity.as_object().map_or(0, serde_json::Map::len);
-        if kinds == 0 {
+        let resource_count = capacity.as_object().map_or(0, serde_json::Map::len);
+        if resource_count == 0 {
             errors.push(FieldError::required("spec.capacity", ""));
         }
-        if storage.is_null() || kinds > 1 {
+        if storage.is_null() || resource_count > 1 {
             errors.push(FieldError::not_supported(
                 "spec.capacity",
                 capacity.clone(),
@@ -180,7 +180,7 @@ impl Rules for PersistentVolume {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Capacity", "Size of the volume."),
+            Column::text("Capacity", "The size of the volume."),
             Column::text(
                 "Access Modes",
                 "The ways in which the volume can be mounted.",
@@ -198,7 +198,7 @@ impl Rules for PersistentVolume {
             ),
             Column::text("Reason", "The reason that the volume failed."),
             Column::AGE,
-            Column::wide("VolumeMode", "Filesystem or Block."),
+            Column::wide("VolumeMode", "The volume mode: Filesystem or Block."),
         ]
     }
 
@@ -242,10 +242,10 @@ mod tests {
 
     #[test]
     fn volume_needs_one_source_and_local_needs_node_affinity() {
-        let here = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [
+        let affinity = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [
             {"key": "kubernetes.io/hostname", "operator": "In", "values": ["a"]}]}]}});
         let mut spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
-            "local": {"path": "/disk"}, "nodeAffinity": here});
+            "local": {"path": "/disk"}, "nodeAffinity": affinity});
         assert_eq!(error_messages(&volume(spec.clone())), Vec::<String>::new());
         let old = volume(spec.clone());
         assert_eq!(old["spec"]["persistentVolumeReclaimPolicy"], "Retain");

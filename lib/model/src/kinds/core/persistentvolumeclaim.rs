@@ -45,14 +45,14 @@ impl Rules for PersistentVolumeClaim {
 
     /// Restores `dataSource` or `dataSourceRef` if a client that knows only one of them omits the other.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
-        let had_one = ["dataSource", "dataSourceRef"]
+        let had_source = ["dataSource", "dataSourceRef"]
             .iter()
             .any(|field| !old["spec"][field].is_null());
-        sync_data_sources(child(new, "spec"), had_one);
+        sync_data_sources(child(new, "spec"), had_source);
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             ("status.capacity", FieldFormat::RESOURCE_LIST),
             ("status.allocatedResources", FieldFormat::RESOURCE_LIST),
             (
@@ -66,7 +66,7 @@ impl Rules for PersistentVolumeClaim {
                 ]),
             ),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -113,7 +113,7 @@ impl Rules for PersistentVolumeClaim {
                 "The VolumeAttributesClass of the claim.",
             ),
             Column::AGE,
-            Column::wide("VolumeMode", "Filesystem or Block."),
+            Column::wide("VolumeMode", "The volume mode: Filesystem or Block."),
         ]
     }
 
@@ -150,8 +150,8 @@ impl Rules for PersistentVolumeClaim {
 }
 
 /// Keeps `dataSource` and `dataSourceRef` in sync. As in Kubernetes, a `dataSource` other than a claim or a
-/// VolumeSnapshot is dropped, unless the stored claim already had a source (`had_one`).
-fn sync_data_sources(spec: &mut Map<String, Value>, had_one: bool) {
+/// VolumeSnapshot is dropped, unless the stored claim already had a source (`had_source`).
+fn sync_data_sources(spec: &mut Map<String, Value>, had_source: bool) {
     let is_empty = |field: &str| spec.get(field).is_none_or(Value::is_null);
     let is_known = |source: &Value| {
         matches!(
@@ -159,7 +159,7 @@ fn sync_data_sources(spec: &mut Map<String, Value>, had_one: bool) {
             ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")
         )
     };
-    if !had_one && is_empty("dataSourceRef") && !spec.get("dataSource").is_some_and(is_known) {
+    if !had_source && is_empty("dataSourceRef") && !spec.get("dataSource").is_some_and(is_known) {
         spec.remove("dataSource");
     }
     for (from, to) in [
@@ -177,8 +177,8 @@ fn sync_data_sources(spec: &mut Map<String, Value>, had_one: bool) {
 
 /// Returns the StorageClass of a claim or volume, from the legacy annotation or the spec.
 fn class(object: &Value) -> &str {
-    let named = string(&object["spec"], "storageClassName");
-    meta::annotation(object, CLASS_ANNOTATION).unwrap_or(named)
+    let class_name = string(&object["spec"], "storageClassName");
+    meta::annotation(object, CLASS_ANNOTATION).unwrap_or(class_name)
 }
 
 /// Returns the phase in the status, or `Terminating` for an object that is being deleted.
@@ -190,14 +190,18 @@ pub(super) fn phase(object: &Value) -> &str {
 }
 
 /// Returns the access modes in abbreviated form, such as `RWO,ROX`.
-pub(super) fn access_modes(of: &Value) -> String {
+pub(super) fn access_modes(spec_or_status: &Value) -> String {
     let short = [
         ("ReadWriteOnce", "RWO"),
         ("ReadOnlyMany", "ROX"),
         ("ReadWriteMany", "RWX"),
         ("ReadWriteOncePod", "RWOP"),
     ];
-    let has = |mode: &str| list(of, "accessModes").iter().any(|own| own == mode);
+    let has = |mode: &str| {
+        list(spec_or_status, "accessModes")
+            .iter()
+            .any(|listed| listed == mode)
+    };
     let short = short.iter().filter(|(mode, _)| has(mode));
     let short: Vec<&str> = short.map(|(_, short)| *short).collect();
     short.join(",")
@@ -224,8 +228,8 @@ fn immutable_spec(object: &Value, old: &Value) -> Value {
         spec["volumeName"] = Value::Null;
     }
     let annotated = meta::annotation(old, CLASS_ANNOTATION);
-    let may_have = |class: &Value| annotated.is_none_or(|named| class == named);
-    if before["storageClassName"].is_null() && may_have(&spec["storageClassName"]) {
+    let is_allowed_class = |class: &Value| annotated.is_none_or(|class_name| class == class_name);
+    if before["storageClassName"].is_null() && is_allowed_class(&spec["storageClassName"]) {
         spec["storageClassName"] = Value::Null;
     }
     // Treat null as missing.
@@ -260,12 +264,12 @@ mod tests {
     #[test]
     fn volume_and_class_are_set_once_and_bound_claims_expand() {
         let plain = claim(&json!({}), "Pending");
-        let named = claim(
+        let class_name = claim(
             &json!({"volumeName": "v", "storageClassName": "fast"}),
             "Pending",
         );
-        assert_eq!(invalid_fields(&named, &plain), Vec::<String>::new());
-        assert_eq!(invalid_fields(&plain, &named), ["spec"]);
+        assert_eq!(invalid_fields(&class_name, &plain), Vec::<String>::new());
+        assert_eq!(invalid_fields(&plain, &class_name), ["spec"]);
         let size = |size: &str| json!({"resources": {"requests": {"storage": size}}});
         let larger = claim(&size("2Gi"), "Pending");
         assert_eq!(invalid_fields(&larger, &plain), ["spec"]);

@@ -94,7 +94,7 @@ impl Rules for Pod {
                 "cannot be set on create",
             ));
         }
-        mirror_pod::check_new(object, errors);
+        mirror_pod::check_create(object, errors);
     }
 
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
@@ -116,8 +116,8 @@ impl Rules for Pod {
                 "The number of container restarts and the time since the last one.",
             ),
             Column::AGE,
-            Column::wide("IP", "Address of the pod."),
-            Column::wide("Node", "Node on which the pod runs."),
+            Column::wide("IP", "The IP address of the pod."),
+            Column::wide("Node", "The node on which the pod runs."),
             Column::wide(
                 "Nominated Node",
                 "The node on which the pod waits for preemption to free resources.",
@@ -164,8 +164,8 @@ impl Rules for Pod {
         match field {
             "status.podIPs" => Some(object["status"]["podIP"].as_str().unwrap_or("").to_owned()),
             "spec.hostNetwork" => {
-                let on_host = object["spec"]["hostNetwork"].as_bool().unwrap_or(false);
-                Some(on_host.to_string())
+                let host_network = object["spec"]["hostNetwork"].as_bool().unwrap_or(false);
+                Some(host_network.to_string())
             }
             _ => None,
         }

@@ -36,9 +36,12 @@ impl Rules for PodTemplate {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Containers", "Names of its containers."),
-            Column::text("Images", "The images of its containers."),
-            Column::text("Pod Labels", "Labels that its pods have."),
+            Column::text("Containers", "The names of the containers in the template."),
+            Column::text("Images", "The images of the containers in the template."),
+            Column::text(
+                "Pod Labels",
+                "The labels of pods created from the template.",
+            ),
         ]
     }
 

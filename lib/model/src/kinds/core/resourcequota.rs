@@ -41,8 +41,8 @@ struct ResourceQuota;
 
 impl Rules for ResourceQuota {
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[("status.used", FieldFormat::RESOURCE_LIST)];
-        FORMS
+        const FORMATS: FieldFormats = &[("status.used", FieldFormat::RESOURCE_LIST)];
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -74,8 +74,8 @@ impl Rules for ResourceQuota {
     }
 
     fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
-        for side in ["hard", "used"] {
-            resources::quota_resources(&new["status"][side], &format!("status.{side}"), errors);
+        for field in ["hard", "used"] {
+            resources::quota_resources(&new["status"][field], &format!("status.{field}"), errors);
         }
     }
 
@@ -128,14 +128,14 @@ fn check_scopes(
     reported_value: &Value,
     errors: &mut Errors,
 ) {
-    // Each error holds a copy of the whole list, so it is reported once.
+    // Report each message once, because every error contains a copy of the whole scope list.
     let mut reported = BTreeSet::new();
     let mut reject = |detail: &'static str| {
         if reported.insert(detail) {
             errors.push(FieldError::invalid(path, reported_value.clone(), detail));
         }
     };
-    // The resources depend only on whether a scope is `BestEffort`.
+    // The allowed resources depend only on whether a scope is `BestEffort`, so check each case once.
     let mut checked = BTreeSet::new();
     for scope in scopes {
         if !SCOPES.contains(scope) {
@@ -181,18 +181,18 @@ fn check_requirement(requirement: &Value, path: &str, errors: &mut Errors) {
         ));
     }
     let values = items(&requirement["values"]);
-    let path_of_values = format!("{path}.values");
+    let values_path = format!("{path}.values");
     match operator {
         "In" | "NotIn" if values.is_empty() => {
             let detail =
                 "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector";
-            errors.push(FieldError::required(path_of_values, detail));
+            errors.push(FieldError::required(values_path, detail));
         }
         "Exists" | "DoesNotExist" if !values.is_empty() => {
             let detail =
                 "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector";
             let reported_value = requirement["values"].clone();
-            errors.push(FieldError::invalid(path_of_values, reported_value, detail));
+            errors.push(FieldError::invalid(values_path, reported_value, detail));
         }
         "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
         _ => errors.push(FieldError::invalid(
@@ -245,11 +245,11 @@ mod tests {
         assert_eq!(validation_errors(spec), [""; 0]);
         let spec =
             json!({"hard": {"secrets": "1"}, "scopes": ["BestEffort", "NotBestEffort", "Odd"]});
-        let unfit = "spec.scopes: unsupported scope applied to resource";
+        let unsupported = "spec.scopes: unsupported scope applied to resource";
         assert_eq!(
             validation_errors(spec),
             [
-                unfit,
+                unsupported,
                 "spec.scopes: unsupported scope",
                 "spec.scopes: conflicting scopes"
             ]

@@ -54,7 +54,7 @@ impl Rules for Secret {
         vec![
             Column::NAME,
             Column::text("Type", "The type of the Secret."),
-            Column::text("Data", "Number of entries."),
+            Column::text("Data", "The number of entries."),
             Column::AGE,
         ]
     }

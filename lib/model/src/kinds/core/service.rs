@@ -98,7 +98,7 @@ impl Rules for Service {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             ("spec.ports[].appProtocol", FieldFormat::QUALIFIED),
             ("spec.loadBalancerClass", FieldFormat::QUALIFIED),
             (
@@ -123,7 +123,7 @@ impl Rules for Service {
                 FieldFormat::SUBDOMAIN,
             ),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate_name(&self, name: &str) -> Vec<String> {
@@ -146,8 +146,11 @@ impl Rules for Service {
         vec![
             Column::NAME,
             Column::text("Type", "How the service is exposed."),
-            Column::text("Cluster-IP", "Address inside the cluster."),
-            Column::text("External-IP", "Addresses outside the cluster."),
+            Column::text("Cluster-IP", "The Service's IP address inside the cluster."),
+            Column::text(
+                "External-IP",
+                "The Service's addresses outside the cluster.",
+            ),
             Column::text(
                 "Port(s)",
                 "The ports, each followed by its node port if it has one.",
@@ -213,7 +216,7 @@ fn external_address(spec: &Value, status: &Value) -> String {
 }
 
 fn ports(spec: &Value) -> String {
-    let pieces: Vec<String> = list(spec, "ports")
+    let ports: Vec<String> = list(spec, "ports")
         .iter()
         .map(|port| {
             let (number_, protocol) = (number(port, "port"), or(string(port, "protocol"), "TCP"));
@@ -223,5 +226,5 @@ fn ports(spec: &Value) -> String {
             }
         })
         .collect();
-    pieces.join(",")
+    ports.join(",")
 }

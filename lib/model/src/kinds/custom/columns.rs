@@ -22,8 +22,8 @@ impl PrinterColumn {
     /// Parses the columns of a version, stopping at the first invalid JSONPath. Without any columns, returns an Age
     /// column.
     pub fn read(columns: &Value) -> Vec<PrinterColumn> {
-        let given = items(columns);
-        if given.is_empty() {
+        let specified = items(columns);
+        if specified.is_empty() {
             let path = Path::parse(CREATED).ok();
             let age = path.map(|path| PrinterColumn {
                 name: "Age".to_owned(),
@@ -35,11 +35,11 @@ impl PrinterColumn {
             });
             return age.into_iter().collect();
         }
-        let read = |column: &Value| {
+        let parse_column = |column: &Value| {
             let path = text(column, "jsonPath");
             let description = match text(column, "description") {
                 "" => format!("Custom resource definition column (in JSONPath format): {path}"),
-                given => given.to_owned(),
+                specified => specified.to_owned(),
             };
             Some(PrinterColumn {
                 name: text(column, "name").to_owned(),
@@ -53,7 +53,7 @@ impl PrinterColumn {
                 path: Path::parse(path).ok()?,
             })
         };
-        given.iter().map_while(read).collect()
+        specified.iter().map_while(parse_column).collect()
     }
 
     pub fn column(&self) -> Column<'_> {
@@ -119,10 +119,10 @@ mod tests {
     fn columns_stop_at_first_invalid_path() {
         let columns = json!([{"name": "A", "type": "string", "jsonPath": ".a"},
             {"name": "B", "type": "string", "jsonPath": ".b["}, {"name": "C", "type": "string", "jsonPath": ".c"}]);
-        let read = PrinterColumn::read(&columns);
-        assert_eq!(read.len(), 1);
+        let parse_column = PrinterColumn::read(&columns);
+        assert_eq!(parse_column.len(), 1);
         assert_eq!(
-            read[0].column().description,
+            parse_column[0].column().description,
             "Custom resource definition column (in JSONPath format): .a"
         );
         assert_eq!(PrinterColumn::read(&Value::Null)[0].column().name, "Age");

@@ -19,7 +19,7 @@ const MAX_VISITS: usize = 200_000;
 struct Visits(Cell<usize>);
 
 impl Visits {
-    /// Returns `None` once the limit is exceeded, which leaves the cell empty.
+    /// Adds `count` visits. Returns `None` once [`MAX_VISITS`] is exceeded, in which case the table cell stays empty.
     fn add(&self, count: usize) -> Option<()> {
         self.0.set(self.0.get() + count);
         (self.0.get() <= MAX_VISITS).then_some(())
@@ -40,9 +40,9 @@ enum Step {
     Items {
         from: Option<i64>,
         to: Option<i64>,
-        by: usize,
+        step: usize,
         /// True for a single index, which must exist.
-        one: bool,
+        is_index: bool,
     },
     /// A filter on list items, such as `[?(@.type=="Ready")]`.
     Filter(Operand, Option<(Operator, Operand)>),
@@ -81,7 +81,7 @@ impl Path {
                 // A field name follows `..` without another dot.
                 let (field, after) = field(after);
                 if !field.is_empty() {
-                    steps.push(named(field));
+                    steps.push(field_step(field));
                 }
                 rest = after;
             } else if let Some(after) = rest.strip_prefix('.') {
@@ -90,11 +90,11 @@ impl Path {
                     return Err(parse_error());
                 }
                 if !field.is_empty() {
-                    steps.push(named(field));
+                    steps.push(field_step(field));
                 }
                 rest = after;
             } else if let Some(after) = rest.strip_prefix("[?(") {
-                let end = closing(after).ok_or_else(parse_error)?;
+                let end = find_filter_end(after).ok_or_else(parse_error)?;
                 steps.push(condition(&after[..end]).ok_or_else(parse_error)?);
                 rest = &after[end + ")]".len()..];
             } else {
@@ -141,18 +141,18 @@ impl Path {
 fn field(text: &str) -> (String, &str) {
     let mut name = String::new();
     let mut chars = text.char_indices();
-    while let Some((at, character)) = chars.next() {
+    while let Some((position, character)) = chars.next() {
         match character {
             '\\' => name.extend(chars.next().map(|(_, escaped)| escaped)),
-            '.' | ',' | '[' | ']' | '$' | '@' | '{' | '}' => return (name, &text[at..]),
-            character if character.is_whitespace() => return (name, &text[at..]),
+            '.' | ',' | '[' | ']' | '$' | '@' | '{' | '}' => return (name, &text[position..]),
+            character if character.is_whitespace() => return (name, &text[position..]),
             character => name.push(character),
         }
     }
     (name, "")
 }
 
-fn named(field: String) -> Step {
+fn field_step(field: String) -> Step {
     match field.as_str() {
         "*" => Step::All,
         _ => Step::Field(field),
@@ -160,13 +160,13 @@ fn named(field: String) -> Step {
 }
 
 /// Returns the position of the `)]` that closes the filter at the start of the text.
-fn closing(text: &str) -> Option<usize> {
+fn find_filter_end(text: &str) -> Option<usize> {
     let mut quote = None;
-    for (at, character) in text.char_indices() {
+    for (position, character) in text.char_indices() {
         match character {
             '"' | '\'' if quote.is_none() => quote = Some(character),
             character if quote == Some(character) => quote = None,
-            ')' if quote.is_none() && text[at..].starts_with(")]") => return Some(at),
+            ')' if quote.is_none() && text[position..].starts_with(")]") => return Some(position),
             _ => {}
         }
     }
@@ -185,32 +185,32 @@ fn items(text: &str) -> Option<Step> {
             number => Some(number.parse::<i64>().ok()?),
         });
     }
-    let by = match numbers.get(2) {
-        Some(Some(by)) => usize::try_from(*by).ok().filter(|by| *by > 0)?,
+    let step = match numbers.get(2) {
+        Some(Some(step)) => usize::try_from(*step).ok().filter(|step| *step > 0)?,
         _ => 1,
     };
     match numbers.as_slice() {
-        [Some(one)] => Some(Step::Items {
-            from: Some(*one),
+        [Some(index)] => Some(Step::Items {
+            from: Some(*index),
             to: None,
-            by,
-            one: true,
+            step,
+            is_index: true,
         }),
         [from, to] | [from, to, _] => Some(Step::Items {
             from: *from,
             to: *to,
-            by,
-            one: false,
+            step,
+            is_index: false,
         }),
         _ => None,
     }
 }
 
 fn condition(text: &str) -> Option<Step> {
-    let Some(at) = text.find(['!', '<', '>', '=']) else {
+    let Some(position) = text.find(['!', '<', '>', '=']) else {
         return Some(Step::Filter(operand(text)?, None));
     };
-    let (left, rest) = text.split_at(at);
+    let (left, rest) = text.split_at(position);
     let signs = rest.len() - rest.trim_start_matches(['!', '<', '>', '=']).len();
     let (operator, right) = rest.split_at(signs);
     let operator = match operator {
@@ -258,7 +258,15 @@ impl Step {
             (Step::All, _) => {}
             (Step::Descendants, value) => collect_descendants(value, found, visits)?,
             (Step::Items { .. } | Step::Filter(..), Value::Null) => {}
-            (Step::Items { from, to, by, one }, Value::Array(list)) => {
+            (
+                Step::Items {
+                    from,
+                    to,
+                    step,
+                    is_index,
+                },
+                Value::Array(list),
+            ) => {
                 let position = |number: i64| match usize::try_from(number) {
                     Ok(position) => Some(position),
                     Err(_) => {
@@ -267,12 +275,12 @@ impl Step {
                     }
                 };
                 let first = from.map_or(Some(0), position)?;
-                if *one {
+                if *is_index {
                     found.push(list.get(first)?);
                     return Some(());
                 }
                 let end = to.map_or(Some(list.len()), position)?.min(list.len());
-                found.extend(list.get(first..end)?.iter().step_by(*by));
+                found.extend(list.get(first..end)?.iter().step_by(*step));
             }
             (Step::Filter(left, test), Value::Array(list)) => {
                 for item in list {
@@ -314,15 +322,15 @@ fn filter_matches<'a>(
     visits: &Visits,
 ) -> Option<bool> {
     visits.add(1)?;
-    let of = |operand: &'a Operand| match operand {
+    let evaluate = |operand: &'a Operand| match operand {
         Operand::Path(path) => path.all(item, visits),
         Operand::Value(value) => Some(vec![value]),
     };
-    let left = of(left)?;
+    let left = evaluate(left)?;
     let Some((operator, right)) = test else {
         return Some(!left.is_empty());
     };
-    let right = of(right)?;
+    let right = evaluate(right)?;
     match (left.as_slice(), right.as_slice()) {
         ([], _) | (_, []) => Some(false),
         ([left], [right]) => compare(left, *operator, right),
@@ -400,11 +408,11 @@ mod tests {
             let found_there = Path::parse(path).expect(path);
             assert_eq!(found_there.find(&object), Some(&found), "{path}");
         }
-        for nothing in [".a.b", ".status.list[9]", ".status[?(@.a==1)]"] {
-            assert_eq!(Path::parse(nothing).unwrap().find(&object), None);
+        for unmatched in [".a.b", ".status.list[9]", ".status[?(@.a==1)]"] {
+            assert_eq!(Path::parse(unmatched).unwrap().find(&object), None);
         }
-        for wrong in ["spec", ".a[", ".a[x]", ".a[?(@.b===1)]", ".a b"] {
-            assert!(Path::parse(wrong).is_err(), "{wrong}");
+        for invalid in ["spec", ".a[", ".a[x]", ".a[?(@.b===1)]", ".a b"] {
+            assert!(Path::parse(invalid).is_err(), "{invalid}");
         }
         assert_eq!(Path::parse(".").unwrap().find(&object), Some(&object));
     }

@@ -22,7 +22,7 @@ impl ParsedCrd {
             true => kinds(definition, object).map_err(|(field, reason)| InvalidCrd {
                 definition: definition.to_owned(),
                 field: field.to_owned(),
-                why: reason,
+                reason,
             })?,
             false => Vec::new(),
         };
@@ -40,7 +40,8 @@ fn has_condition(object: &Value, condition: &str) -> bool {
         .any(|it| it["type"] == condition && it["status"] == "True")
 }
 
-/// Returns true if the CRD is established. A standalone CRD without a status needs no acceptance.
+/// Returns true if the CRD is established. A CRD that has no status at all, such as one that was never stored, counts
+/// as established.
 fn is_established(object: &Value) -> bool {
     object.get("status").is_none() || has_condition(object, "Established")
 }
@@ -53,15 +54,15 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
         Some(status) => &status["acceptedNames"],
         None => &spec["names"],
     };
-    let plain = |owner: &Value, field: &str, path| {
-        let given = text(owner, field);
-        match name::subdomain(given).into_iter().next() {
-            Some(problem) => Err((path, format!("{given:?}: {problem}"))),
-            None => Ok(given.to_owned()),
+    let subdomain = |owner: &Value, field: &str, path| {
+        let value = text(owner, field);
+        match name::subdomain(value).into_iter().next() {
+            Some(problem) => Err((path, format!("{value:?}: {problem}"))),
+            None => Ok(value.to_owned()),
         }
     };
-    let group = plain(spec, "group", "spec.group")?;
-    let plural = plain(names, "plural", "spec.names.plural")?;
+    let group = subdomain(spec, "group", "spec.group")?;
+    let plural = subdomain(names, "plural", "spec.names.plural")?;
     let kind = text(names, "kind").to_owned();
     if !kind.starts_with(|character: char| character.is_ascii_alphabetic()) {
         return Err((
@@ -85,11 +86,11 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
     };
     let or = |field: &str, otherwise: String| match text(names, field) {
         "" => otherwise,
-        given => given.to_owned(),
+        value => value.to_owned(),
     };
     let list = |field: &str| {
-        let given = items(&names[field]).iter().filter_map(Value::as_str);
-        given.map(str::to_owned).collect::<Vec<String>>()
+        let value = items(&names[field]).iter().filter_map(Value::as_str);
+        value.map(str::to_owned).collect::<Vec<String>>()
     };
     let conversion = &spec["conversion"];
     let common = Arc::new(Common {
@@ -122,18 +123,18 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
 
 impl Version {
     fn read(version: &Value, all: &[&Value], group: &str, kind: &str, namespaced: bool) -> Version {
-        let number = text(version, "name");
+        let version_name = text(version, "name");
         let domain: Vec<&str> = group.split('.').rev().collect();
         let subresources = &version["subresources"];
-        let own = items(&version["selectableFields"])
+        let selectable = items(&version["selectableFields"])
             .iter()
             .map(|field| text(field, "jsonPath").trim_start_matches('.'));
         let common = ["metadata.name", "metadata.namespace"]
             .into_iter()
             .take(if namespaced { 2 } else { 1 });
         Version {
-            name: number.to_owned(),
-            package: format!("{}.{number}", domain.join(".")),
+            name: version_name.to_owned(),
+            package: format!("{}.{version_name}", domain.join(".")),
             served: version["served"] == true,
             subresources: match (
                 subresources["scale"].is_object(),
@@ -149,24 +150,24 @@ impl Version {
                 .into_boxed_str(),
             schema: OnceLock::new(),
             columns: PrinterColumn::read(&version["additionalPrinterColumns"]),
-            fields: common.chain(own).map(str::to_owned).collect(),
+            fields: common.chain(selectable).map(str::to_owned).collect(),
             scale: Scale::read(&subresources["scale"]),
             deprecation: (version["deprecated"] == true).then(
                 || match version["deprecationWarning"].as_str() {
-                    Some(given) => given.to_owned(),
-                    None => deprecation(number, all, group, kind),
+                    Some(value) => value.to_owned(),
+                    None => deprecation(version_name, all, group, kind),
                 },
             ),
         }
     }
 }
 
-/// Returns the default warning for a deprecated version, which names a replacement if there is one.
-fn deprecation(number: &str, all: &[&Value], group: &str, kind: &str) -> String {
-    let old = format!("{group}/{number} {kind} is deprecated");
+/// Returns the default warning for a deprecated version, which suggests a replacement version if there is one.
+fn deprecation(version_name: &str, all: &[&Value], group: &str, kind: &str) -> String {
+    let old = format!("{group}/{version_name} {kind} is deprecated");
     let newer = all.iter().find(|it| {
         let name = text(it, "name");
-        it["served"] == true && it["deprecated"] != true && priority(name) < priority(number)
+        it["served"] == true && it["deprecated"] != true && priority(name) < priority(version_name)
     });
     match newer {
         Some(newer) => format!("{old}; use {group}/{} {kind}", text(newer, "name")),

@@ -34,7 +34,7 @@ impl Scale {
     pub fn check_status(&self, object: &Value, errors: &mut Errors) {
         check_replicas(object, &self.status_replicas, errors);
         if let Some(path) = &self.selector
-            && let Some(found) = at(object, path)
+            && let Some(found) = value_at(object, path)
             && !found.is_string()
         {
             let detail = type_mismatch(path, found, "string");
@@ -44,30 +44,30 @@ impl Scale {
 }
 
 /// Returns the value at a dot-separated path.
-pub(super) fn at<'a>(object: &'a Value, path: &str) -> Option<&'a Value> {
+pub(super) fn value_at<'a>(object: &'a Value, path: &str) -> Option<&'a Value> {
     path.split('.')
         .try_fold(object, |value, field| value.get(field))
 }
 
 fn check_replicas(object: &Value, path: &str, errors: &mut Errors) {
-    let Some(found) = at(object, path) else {
+    let Some(found) = value_at(object, path) else {
         return;
     };
-    let (given, detail) = match found.as_i64() {
+    let (replicas, detail) = match found.as_i64() {
         None => (0, type_mismatch(path, found, "int64")),
-        Some(given) if given < 0 => (given, "should be a non-negative integer".to_owned()),
-        Some(given) if given > i64::from(i32::MAX) => {
+        Some(replicas) if replicas < 0 => (replicas, "should be a non-negative integer".to_owned()),
+        Some(replicas) if replicas > i64::from(i32::MAX) => {
             let detail = format!("should be less than or equal to {}", i32::MAX);
-            (given, detail)
+            (replicas, detail)
         }
         Some(_) => return,
     };
-    errors.push(FieldError::invalid(format!(".{path}"), given, detail));
+    errors.push(FieldError::invalid(format!(".{path}"), replicas, detail));
 }
 
 /// Formats Kubernetes' type mismatch message, which uses Go type names.
 fn type_mismatch(path: &str, found: &Value, expected: &str) -> String {
-    let (shown, kind) = match found {
+    let (displayed, kind) = match found {
         Value::Null => ("<nil>".to_owned(), "<nil>"),
         Value::Bool(value) => (value.to_string(), "bool"),
         Value::Number(value) if value.is_f64() => (value.to_string(), "float64"),
@@ -76,7 +76,7 @@ fn type_mismatch(path: &str, found: &Value, expected: &str) -> String {
         Value::Array(_) => (found.to_string(), "[]interface {}"),
         Value::Object(_) => (found.to_string(), "map[string]interface {}"),
     };
-    format!(".{path} accessor error: {shown} is of the type {kind}, expected {expected}")
+    format!(".{path} accessor error: {displayed} is of the type {kind}, expected {expected}")
 }
 
 #[cfg(test)]

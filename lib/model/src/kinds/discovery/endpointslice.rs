@@ -45,7 +45,7 @@ impl Rules for EndpointSlice {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             ("endpoints[].hostname", FieldFormat::Filled(name::label)),
             ("endpoints[].nodeName", FieldFormat::NON_EMPTY_SUBDOMAIN),
             ("ports[].appProtocol", FieldFormat::QUALIFIED),
@@ -58,7 +58,7 @@ impl Rules for EndpointSlice {
             ("endpoints[].hints.forNodes[]", FieldFormat::With("name")),
             ("endpoints[].hints.forNodes[].name", FieldFormat::SUBDOMAIN),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -72,12 +72,16 @@ impl Rules for EndpointSlice {
                 &["FQDN", "IPv4", "IPv6"],
             )),
         }
-        let all = items(&object["endpoints"]);
-        if all.len() > MAX_ENDPOINTS {
-            errors.push(FieldError::too_many("endpoints", all.len(), MAX_ENDPOINTS));
+        let entries = items(&object["endpoints"]);
+        if entries.len() > MAX_ENDPOINTS {
+            errors.push(FieldError::too_many(
+                "endpoints",
+                entries.len(),
+                MAX_ENDPOINTS,
+            ));
             return;
         }
-        for (index, endpoint) in all.iter().enumerate() {
+        for (index, endpoint) in entries.iter().enumerate() {
             let path = format!("endpoints[{index}].addresses");
             let addresses = items(&endpoint["addresses"]);
             if addresses.is_empty() {
@@ -109,14 +113,18 @@ impl Rules for EndpointSlice {
         let mut names = BTreeSet::new();
         for (index, port) in ports.iter().enumerate() {
             let path = format!("ports[{index}]");
-            let own = text(port, "name");
-            if !own.is_empty() {
-                for problem in name::label(own) {
-                    errors.push(FieldError::invalid(format!("{path}.name"), own, problem));
+            let port_name = text(port, "name");
+            if !port_name.is_empty() {
+                for problem in name::label(port_name) {
+                    errors.push(FieldError::invalid(
+                        format!("{path}.name"),
+                        port_name,
+                        problem,
+                    ));
                 }
             }
-            if !names.insert(own) {
-                errors.push(FieldError::duplicate(format!("{path}.name"), own));
+            if !names.insert(port_name) {
+                errors.push(FieldError::duplicate(format!("{path}.name"), port_name));
             }
             if let Some(number) = port["port"].as_i64().filter(|number| *number != 0) {
                 for problem in name::port_number(number) {
@@ -138,8 +146,8 @@ impl Rules for EndpointSlice {
                 "AddressType",
                 "The type of the addresses: IPv4, IPv6 or FQDN.",
             ),
-            Column::text("Ports", "Ports of every endpoint."),
-            Column::text("Endpoints", "Addresses of the endpoints."),
+            Column::text("Ports", "The ports that every endpoint exposes."),
+            Column::text("Endpoints", "The addresses of the endpoints."),
             Column::AGE,
         ]
     }
@@ -162,26 +170,26 @@ impl Rules for EndpointSlice {
     }
 }
 
-fn check_address(given: &str, address_type: &str, path: &str, errors: &mut Errors) {
+fn check_address(address: &str, address_type: &str, path: &str, errors: &mut Errors) {
     match address_type {
-        "IPv4" if given.parse::<std::net::Ipv4Addr>().is_err() => {
+        "IPv4" if address.parse::<std::net::Ipv4Addr>().is_err() => {
             errors.push(FieldError::invalid(
                 path,
-                given,
+                address,
                 "must be a valid IPv4 address",
             ));
         }
-        "IPv6" if given.parse::<std::net::Ipv6Addr>().is_err() => {
+        "IPv6" if address.parse::<std::net::Ipv6Addr>().is_err() => {
             errors.push(FieldError::invalid(
                 path,
-                given,
+                address,
                 "must be a valid IPv6 address",
             ));
         }
-        "IPv4" | "IPv6" => routable(given, path, errors),
+        "IPv4" | "IPv6" => routable(address, path, errors),
         "FQDN" => {
-            for problem in name::subdomain(given) {
-                errors.push(FieldError::invalid(path, given, problem));
+            for problem in name::subdomain(address) {
+                errors.push(FieldError::invalid(path, address, problem));
             }
         }
         _ => {}
@@ -189,7 +197,7 @@ fn check_address(given: &str, address_type: &str, path: &str, errors: &mut Error
 }
 
 fn ports(object: &Value) -> String {
-    let all: Vec<String> = list(object, "ports")
+    let entries: Vec<String> = list(object, "ports")
         .iter()
         .map(
             |port| match (port["port"].as_i64(), port["name"].as_str()) {
@@ -199,14 +207,14 @@ fn ports(object: &Value) -> String {
             },
         )
         .collect();
-    abridged(&all, "<unset>")
+    abridged(&entries, "<unset>")
 }
 
 fn addresses(object: &Value) -> String {
-    let all: Vec<String> = list(object, "endpoints")
+    let entries: Vec<String> = list(object, "endpoints")
         .iter()
         .flat_map(|endpoint| strings(endpoint, "addresses"))
         .map(String::from)
         .collect();
-    abridged(&all, "<unset>")
+    abridged(&entries, "<unset>")
 }

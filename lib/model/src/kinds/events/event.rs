@@ -93,16 +93,16 @@ impl Rules for Event {
         if new["eventTime"].is_null() {
             errors.push(FieldError::required("eventTime", ""));
         }
-        let given = text(new, "type");
-        if !["Normal", "Warning"].contains(&given) {
-            let detail = format!("has invalid value: {given}");
+        let specified = text(new, "type");
+        if !["Normal", "Warning"].contains(&specified) {
+            let detail = format!("has invalid value: {specified}");
             errors.push(FieldError::invalid("type", "", detail));
         }
         let old_fields = ["firstTimestamp", "lastTimestamp", "count", "source"];
-        let given = old_fields
+        let specified = old_fields
             .into_iter()
             .filter(|it| non_empty(&new[*it]).is_some());
-        errors.extend(given.map(|field| FieldError::invalid(field, "", "needs to be unset")));
+        errors.extend(specified.map(|field| FieldError::invalid(field, "", "needs to be unset")));
     }
 
     fn columns(&self) -> Vec<Column<'_>> {

@@ -103,7 +103,7 @@ impl Rules for FlowSchema {
             ),
             Column::text(
                 "MatchingPrecedence",
-                "Among the schemas that match a request, the lowest value wins.",
+                "The precedence of the schema. Among the schemas that match a request, the one with the lowest value is used.",
             ),
             Column::text(
                 "DistinguisherMethod",
@@ -202,12 +202,12 @@ fn check_subject(subject: &Value, path: &str, errors: &mut Errors) {
         ("User", "user"),
     ];
     let kind = text(subject, "kind");
-    let Some((_, own)) = KINDS.iter().find(|(known, _)| *known == kind) else {
-        let known = KINDS.map(|(known, _)| known);
+    let Some((_, subject_field)) = KINDS.iter().find(|(supported, _)| *supported == kind) else {
+        let supported = KINDS.map(|(supported, _)| supported);
         errors.push(FieldError::not_supported(
             format!("{path}.kind"),
             kind,
-            &known,
+            &supported,
         ));
         return;
     };
@@ -217,9 +217,9 @@ fn check_subject(subject: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
         }
     }
-    let (details, path) = (&subject[*own], format!("{path}.{own}"));
+    let (details, path) = (&subject[*subject_field], format!("{path}.{subject_field}"));
     if details.is_null() {
-        let detail = format!("{own} is required when subject kind is '{kind}'");
+        let detail = format!("{subject_field} is required when subject kind is '{kind}'");
         errors.push(FieldError::required(path, detail));
         return;
     }
@@ -291,19 +291,19 @@ fn check_wildcard_list(
     rule: &Value,
     path: &str,
     field: &str,
-    missing: &str,
-    others: &str,
+    required_detail: &str,
+    noun: &str,
     errors: &mut Errors,
 ) -> bool {
     let values = strings(rule, field);
     let path = format!("{path}.{field}");
     if values.is_empty() {
-        errors.push(FieldError::required(path, missing));
+        errors.push(FieldError::required(path, required_detail));
         return true;
     }
     let has_wildcard = values.contains(&WILDCARD);
     if has_wildcard && values.len() > 1 {
-        let detail = format!("if '*' is present, must not specify other {others}");
+        let detail = format!("if '*' is present, must not specify other {noun}");
         errors.push(FieldError::invalid(path, rule[field].clone(), detail));
     }
     has_wildcard
@@ -351,10 +351,10 @@ mod tests {
     fn subjects_and_rules_are_validated() {
         assert_eq!(invalid_fields(rule(|_| {})), [""; 0]);
         let subject = rule(|it| it["subjects"][0]["kind"] = "Group".into());
-        let at = "spec.rules[0].subjects[0]";
+        let path = "spec.rules[0].subjects[0]";
         assert_eq!(
             invalid_fields(subject),
-            [format!("{at}.user"), format!("{at}.group")]
+            [format!("{path}.user"), format!("{path}.group")]
         );
         let verbs = rule(|it| it["resourceRules"][0]["verbs"] = json!(["get", "*"]));
         assert_eq!(

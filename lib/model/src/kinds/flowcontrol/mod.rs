@@ -44,10 +44,10 @@ fn check_conditions(object: &Value, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for (index, condition) in conditions.iter().enumerate() {
         let path = format!("status.conditions[{index}].type");
-        let own = text(condition, "type");
-        if !seen.insert(own) {
-            errors.push(FieldError::duplicate(path, own));
-        } else if own.is_empty() {
+        let condition_type = text(condition, "type");
+        if !seen.insert(condition_type) {
+            errors.push(FieldError::duplicate(path, condition_type));
+        } else if condition_type.is_empty() {
             errors.push(FieldError::required(path, "must not be empty"));
         }
     }

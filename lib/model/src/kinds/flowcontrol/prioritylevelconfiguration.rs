@@ -52,8 +52,8 @@ impl Rules for PriorityLevelConfiguration {
         let queuing = response.and_then(|it| it.get_mut("queuing"));
         if let Some(queuing) = queuing.and_then(Value::as_object_mut) {
             for (field, value) in QUEUING {
-                let own = queuing.get(field).and_then(Value::as_i64);
-                if own.unwrap_or_default() == 0 {
+                let current = queuing.get(field).and_then(Value::as_i64);
+                if current.unwrap_or_default() == 0 {
                     queuing.insert(field.to_owned(), value.into());
                 }
             }
@@ -71,7 +71,7 @@ impl Rules for PriorityLevelConfiguration {
             let detail = "type must be 'Exempt' if and only if name is 'exempt'";
             errors.push(FieldError::invalid("spec.type", type_, detail));
         }
-        let (own, other, when) = match type_ {
+        let (current, other, condition) = match type_ {
             "Exempt" => ("exempt", "limited", "is not Limited"),
             "Limited" => ("limited", "exempt", "is Limited"),
             _ => {
@@ -81,16 +81,16 @@ impl Rules for PriorityLevelConfiguration {
             }
         };
         if !spec[other].is_null() {
-            let detail = format!("must be nil if the type {when}");
+            let detail = format!("must be nil if the type {condition}");
             errors.push(FieldError::forbidden(format!("spec.{other}"), detail));
         }
-        if spec[own].is_null() {
+        if spec[current].is_null() {
             let detail = format!("must not be empty when type is {type_}");
-            errors.push(FieldError::required(format!("spec.{own}"), detail));
+            errors.push(FieldError::required(format!("spec.{current}"), detail));
         } else {
-            check_shares(&spec[own], &format!("spec.{own}"), errors);
-            if own == "limited" {
-                check_response(&spec[own]["limitResponse"], errors);
+            check_shares(&spec[current], &format!("spec.{current}"), errors);
+            if current == "limited" {
+                check_response(&spec[current]["limitResponse"], errors);
             }
         }
         check_mandatory(PRIORITY_LEVEL_CONFIGURATION, object, errors);
@@ -122,17 +122,17 @@ impl Rules for PriorityLevelConfiguration {
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         let limited = &object["spec"]["limited"];
         let queuing = &limited["limitResponse"]["queuing"];
-        let shown = |of: &Value, field: &str| match &of[field] {
+        let cell = |parent: &Value, field: &str| match &parent[field] {
             Value::Null => "<none>".into(),
             value => value.clone(),
         };
         vec![
             meta::name(object).into(),
             string(&object["spec"], "type").into(),
-            shown(limited, "nominalConcurrencyShares"),
-            shown(queuing, "queues"),
-            shown(queuing, "handSize"),
-            shown(queuing, "queueLengthLimit"),
+            cell(limited, "nominalConcurrencyShares"),
+            cell(queuing, "queues"),
+            cell(queuing, "handSize"),
+            cell(queuing, "queueLengthLimit"),
             age(object, now),
         ]
     }
@@ -160,18 +160,18 @@ fn check_shares(part: &Value, path: &str, errors: &mut Errors) {
 fn check_response(response: &Value, errors: &mut Errors) {
     let path = "spec.limited.limitResponse";
     let queuing = &response["queuing"];
-    let at = format!("{path}.queuing");
+    let queuing_path = format!("{path}.queuing");
     match text(response, "type") {
         "Reject" if !queuing.is_null() => {
             let detail = "must be nil if limited.limitResponse.type is not Limited";
-            errors.push(FieldError::forbidden(at, detail));
+            errors.push(FieldError::forbidden(queuing_path, detail));
         }
         "Reject" => {}
         "Queue" if queuing.is_null() => {
             let detail = "must not be empty if limited.limitResponse.type is Limited";
-            errors.push(FieldError::required(at, detail));
+            errors.push(FieldError::required(queuing_path, detail));
         }
-        "Queue" => check_queuing(queuing, &at, errors),
+        "Queue" => check_queuing(queuing, &queuing_path, errors),
         other => {
             let types = ["Queue", "Reject"];
             errors.push(FieldError::not_supported(
@@ -221,7 +221,7 @@ fn check_queuing(queuing: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Returns the entropy in bits that is needed to deal `hand` out of `deck` queues.
+/// Returns the bits of entropy that shuffle sharding needs to choose `hand` out of `deck` queues.
 fn hand_bits(deck: i64, hand: i64) -> u32 {
     let cards = (0..hand.min(i64::from(u8::MAX))).map(|dealt| (deck - dealt) as f64);
     cards.map(f64::log2).sum::<f64>().ceil() as u32
@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(invalid_fields("a", queue(json!({}))), [""; 0]);
         let hand = "spec.limited.limitResponse.queuing.handSize";
         assert_eq!(invalid_fields("a", queue(json!({"queues": 5}))), [hand]);
-        // A hand of 8 out of 64 queues needs 48 bits, and a hand of 12 needs 71.
+        // Choosing 8 out of 64 queues needs 48 bits of entropy, and choosing 12 needs 71.
         assert_eq!(invalid_fields("a", queue(json!({"handSize": 12}))), [hand]);
         assert_eq!(
             invalid_fields("a", json!({"type": "Limited"})),

@@ -1,6 +1,6 @@
 //! ClusterRbacConfig (Istio 1.4): selects the Services for which ServiceRoles are enforced.
 
-use super::{IstioRules, Names, plain, rbac};
+use super::{IstioRules, Names, basic_rules, rbac};
 use crate::kinds::row::Row;
 use crate::validate::istio::{read, v1alpha1_security};
 
@@ -18,7 +18,7 @@ pub static V1ALPHA1: Row = Row {
     ..rbac(&NAMES, &RULES)
 };
 
-static RULES: IstioRules = plain(
+static RULES: IstioRules = basic_rules(
     |object| read(DEFINITION, object, v1alpha1_security::config),
     &[],
 );

@@ -1,5 +1,5 @@
-//! The Kubernetes Gateway API kinds. Like Istio's, they are built in but look like custom resources, and need no CRDs.
-//! They follow Istio's kinds in the table, so that an unqualified `gateway` means Istio's Gateway.
+//! The Kubernetes Gateway API kinds. Like Istio's kinds, they are built in but look like custom resources, and need no
+//! CRDs. They are listed after Istio's kinds in the kind table, so that an unqualified `gateway` means Istio's Gateway.
 
 mod defaults;
 
@@ -42,16 +42,31 @@ pub static CLASS: Row = Row {
         "GatewayClass",
         "gatewayclasses",
         "gatewayclass",
-        Of::GatewayClass
+        GatewayApiKind::GatewayClass
     )
 };
 pub static GATEWAY: Row = Row {
     short_names: &["gtw"],
-    ..row!("Gateway", "gateways", "gateway", Of::Gateway)
+    ..row!("Gateway", "gateways", "gateway", GatewayApiKind::Gateway)
 };
-pub static HTTP_ROUTE: Row = row!("HTTPRoute", "httproutes", "httproute", Of::HttpRoute);
-pub static GRPC_ROUTE: Row = row!("GRPCRoute", "grpcroutes", "grpcroute", Of::GrpcRoute);
-pub static TLS_ROUTE: Row = row!("TLSRoute", "tlsroutes", "tlsroute", Of::TlsRoute);
+pub static HTTP_ROUTE: Row = row!(
+    "HTTPRoute",
+    "httproutes",
+    "httproute",
+    GatewayApiKind::HttpRoute
+);
+pub static GRPC_ROUTE: Row = row!(
+    "GRPCRoute",
+    "grpcroutes",
+    "grpcroute",
+    GatewayApiKind::GrpcRoute
+);
+pub static TLS_ROUTE: Row = row!(
+    "TLSRoute",
+    "tlsroutes",
+    "tlsroute",
+    GatewayApiKind::TlsRoute
+);
 pub static GRANT: Row = Row {
     short_names: &["refgrant"],
     subresources: &[],
@@ -59,7 +74,7 @@ pub static GRANT: Row = Row {
         "ReferenceGrant",
         "referencegrants",
         "referencegrant",
-        Of::ReferenceGrant
+        GatewayApiKind::ReferenceGrant
     )
 };
 
@@ -83,7 +98,7 @@ const fn v1beta1(stored: &'static Row) -> Row {
 }
 
 /// The Gateway API kinds, which share one [`Rules`] implementation.
-enum Of {
+enum GatewayApiKind {
     GatewayClass,
     Gateway,
     HttpRoute,
@@ -92,38 +107,44 @@ enum Of {
     ReferenceGrant,
 }
 
-impl Of {
+impl GatewayApiKind {
     fn report(&self, object: &Value) -> Report {
-        let named = |kind: &str| format!("{PACKAGE}.{kind}");
+        let openapi_name = |kind: &str| format!("{PACKAGE}.{kind}");
         match self {
-            Of::GatewayClass => read(&named("GatewayClass"), object, gateway_api::class),
-            Of::Gateway => read(&named("Gateway"), object, gateway_api::gateway),
-            Of::HttpRoute => read(
-                &named("HTTPRoute"),
+            GatewayApiKind::GatewayClass => {
+                read(&openapi_name("GatewayClass"), object, gateway_api::class)
+            }
+            GatewayApiKind::Gateway => read(&openapi_name("Gateway"), object, gateway_api::gateway),
+            GatewayApiKind::HttpRoute => read(
+                &openapi_name("HTTPRoute"),
                 object,
                 gateway_route::http_or_grpc_route,
             ),
-            Of::GrpcRoute => read(
-                &named("GRPCRoute"),
+            GatewayApiKind::GrpcRoute => read(
+                &openapi_name("GRPCRoute"),
                 object,
                 gateway_route::http_or_grpc_route,
             ),
-            Of::TlsRoute => read(&named("TLSRoute"), object, gateway_route::tls_route),
-            Of::ReferenceGrant => read(&named("ReferenceGrant"), object, gateway_api::grant),
+            GatewayApiKind::TlsRoute => {
+                read(&openapi_name("TLSRoute"), object, gateway_route::tls_route)
+            }
+            GatewayApiKind::ReferenceGrant => {
+                read(&openapi_name("ReferenceGrant"), object, gateway_api::grant)
+            }
         }
     }
 }
 
-impl Rules for Of {
+impl Rules for GatewayApiKind {
     fn default(&self, object: &mut Value) {
         let Some(spec) = object.get_mut("spec") else {
             return;
         };
         match self {
-            Of::Gateway => defaults::gateway(spec),
-            Of::HttpRoute => defaults::http_route(spec),
-            Of::GrpcRoute | Of::TlsRoute => defaults::route(spec),
-            Of::GatewayClass | Of::ReferenceGrant => {}
+            GatewayApiKind::Gateway => defaults::gateway(spec),
+            GatewayApiKind::HttpRoute => defaults::http_route(spec),
+            GatewayApiKind::GrpcRoute | GatewayApiKind::TlsRoute => defaults::route(spec),
+            GatewayApiKind::GatewayClass | GatewayApiKind::ReferenceGrant => {}
         }
     }
 
@@ -143,8 +164,8 @@ impl Rules for Of {
             })
         };
         match self {
-            Of::GatewayClass => Some(json!({"conditions": [pending("Accepted")]})),
-            Of::Gateway => {
+            GatewayApiKind::GatewayClass => Some(json!({"conditions": [pending("Accepted")]})),
+            GatewayApiKind::Gateway => {
                 Some(json!({"conditions": [pending("Accepted"), pending("Programmed")]}))
             }
             _ => None,
@@ -171,15 +192,15 @@ impl Rules for Of {
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
-        let own = match self {
-            Of::GatewayClass => vec![
+        let kind_specific = match self {
+            GatewayApiKind::GatewayClass => vec![
                 Column::text(
                     "Controller",
                     "The controller that manages Gateways of this class.",
                 ),
                 Column::text("Accepted", "Whether the controller has accepted the class."),
             ],
-            Of::Gateway => vec![
+            GatewayApiKind::Gateway => vec![
                 Column::text("Class", "The GatewayClass of the Gateway."),
                 Column::text("Address", "The first address of the Gateway."),
                 Column::text(
@@ -187,13 +208,13 @@ impl Rules for Of {
                     "Whether the Gateway is configured in the data plane.",
                 ),
             ],
-            Of::ReferenceGrant => Vec::new(),
+            GatewayApiKind::ReferenceGrant => Vec::new(),
             _ => vec![Column::text(
                 "Hostnames",
                 "The hostnames that the route matches.",
             )],
         };
-        [vec![Column::NAME], own, vec![Column::CREATED]].concat()
+        [vec![Column::NAME], kind_specific, vec![Column::CREATED]].concat()
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
@@ -204,27 +225,34 @@ impl Rules for Of {
                 .find(|it| it["type"] == name);
             found.map_or(Value::Null, |it| it["status"].clone())
         };
-        let own = match self {
-            Of::GatewayClass => vec![spec["controllerName"].clone(), condition("Accepted")],
-            Of::Gateway => vec![
+        let kind_specific = match self {
+            GatewayApiKind::GatewayClass => {
+                vec![spec["controllerName"].clone(), condition("Accepted")]
+            }
+            GatewayApiKind::Gateway => vec![
                 spec["gatewayClassName"].clone(),
                 status["addresses"][0]["value"].clone(),
                 condition("Programmed"),
             ],
-            Of::ReferenceGrant => Vec::new(),
+            GatewayApiKind::ReferenceGrant => Vec::new(),
             _ => vec![as_json(&spec["hostnames"])],
         };
-        [vec![meta::name(object).into()], own, vec![age(object, now)]].concat()
+        [
+            vec![meta::name(object).into()],
+            kind_specific,
+            vec![age(object, now)],
+        ]
+        .concat()
     }
 
     fn grants(&self) -> Grants {
         grants(match self {
-            Of::GatewayClass => &[],
-            Of::Gateway => &["gateways"],
-            Of::HttpRoute => &["httproutes"],
-            Of::GrpcRoute => &["grpcroutes"],
-            Of::TlsRoute => &["tlsroutes"],
-            Of::ReferenceGrant => &["referencegrants"],
+            GatewayApiKind::GatewayClass => &[],
+            GatewayApiKind::Gateway => &["gateways"],
+            GatewayApiKind::HttpRoute => &["httproutes"],
+            GatewayApiKind::GrpcRoute => &["grpcroutes"],
+            GatewayApiKind::TlsRoute => &["tlsroutes"],
+            GatewayApiKind::ReferenceGrant => &["referencegrants"],
         })
     }
 }

@@ -1,6 +1,6 @@
 //! MeshPolicy (Istio 1.4): the authentication policy for Services that have no Policy of their own.
 
-use super::{IstioRules, Names, authentication, plain};
+use super::{IstioRules, Names, authentication, basic_rules};
 use crate::kinds::row::Row;
 use crate::validate::istio::{read, v1alpha1_security};
 
@@ -18,7 +18,7 @@ pub static V1ALPHA1: Row = Row {
     ..authentication(&NAMES, &RULES)
 };
 
-static RULES: IstioRules = plain(
+static RULES: IstioRules = basic_rules(
     |object| read(DEFINITION, object, v1alpha1_security::mesh_policy),
     &[],
 );

@@ -50,7 +50,10 @@ const fn grants(resource: &'static [&'static str]) -> Grants {
 }
 
 /// Returns the rules of a kind whose table has only name and age columns.
-const fn plain(report: fn(&Value) -> Report, resource: &'static [&'static str]) -> IstioRules {
+const fn basic_rules(
+    report: fn(&Value) -> Report,
+    resource: &'static [&'static str],
+) -> IstioRules {
     IstioRules {
         report,
         columns: &[Column::NAME, Column::CREATED],

@@ -1,6 +1,6 @@
 //! RequestAuthentication: the JWT issuers that workloads trust.
 
-use super::{IstioRules, Names, plain, security};
+use super::{IstioRules, Names, basic_rules, security};
 use crate::kinds::row::Row;
 use crate::validate::istio::{read, request_authentication};
 
@@ -22,7 +22,7 @@ pub static V1BETA1: Row = security(
     &RULES,
 );
 
-static RULES: IstioRules = plain(
+static RULES: IstioRules = basic_rules(
     |object| {
         read(DEFINITION, object, |object, report| {
             request_authentication::check(&object.spec, report)

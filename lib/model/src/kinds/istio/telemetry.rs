@@ -1,6 +1,6 @@
 //! Telemetry: the metrics, access log and tracing settings of proxies.
 
-use super::{IstioRules, Names, plain, row};
+use super::{IstioRules, Names, basic_rules, row};
 use crate::istio::TELEMETRY_GROUP;
 use crate::kinds::row::Row;
 use crate::validate::istio::{read, telemetry};
@@ -26,7 +26,7 @@ const fn version(name: &'static str, package: &'static str, stored: Option<&'sta
     }
 }
 
-static RULES: IstioRules = plain(
+static RULES: IstioRules = basic_rules(
     |object| {
         read(DEFINITION, object, |object, report| {
             telemetry::check(&object.spec, report)

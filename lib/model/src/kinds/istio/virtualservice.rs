@@ -29,7 +29,10 @@ static RULES: IstioRules = IstioRules {
     },
     columns: &[
         Column::NAME,
-        Column::text("Gateways", "Gateways and sidecars that use these routes."),
+        Column::text(
+            "Gateways",
+            "The gateways and sidecars that use these routes.",
+        ),
         Column::text("Hosts", "The destination hosts that the routes apply to."),
         Column::CREATED,
     ],

@@ -30,7 +30,7 @@ static RULES: IstioRules = IstioRules {
     columns: &[
         Column::NAME,
         Column::CREATED,
-        Column::text("Address", "Address of the endpoint."),
+        Column::text("Address", "The address of the endpoint."),
     ],
     cells: |object| {
         let spec = &object["spec"];

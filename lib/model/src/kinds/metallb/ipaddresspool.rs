@@ -21,7 +21,7 @@ pub static ROW: Row = row(
     &IpAddressPool,
 );
 
-const fn flag(name: &'static str, description: &'static str) -> Column<'static> {
+const fn boolean_column(name: &'static str, description: &'static str) -> Column<'static> {
     Column {
         cell_type: "boolean",
         ..Column::text(name, description)
@@ -79,11 +79,11 @@ impl Rules for IpAddressPool {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            flag(
+            boolean_column(
                 "Auto Assign",
                 "Whether addresses are assigned to Services that do not request this pool.",
             ),
-            flag(
+            boolean_column(
                 "Avoid Buggy IPs",
                 "Whether addresses that end in .0 or .255 are skipped.",
             ),
@@ -120,17 +120,17 @@ mod tests {
 
     #[test]
     fn valid_metallb_pools_are_accepted() {
-        let good = pool(json!(["192.0.2.0/28", "192.0.2.32-192.0.2.40"]));
-        assert!(validate::create(IP_ADDRESS_POOL, &good).is_empty());
-        assert_eq!(good["spec"]["autoAssign"], true);
-        assert!(validate::warnings(IP_ADDRESS_POOL, &good).is_empty());
+        let valid = pool(json!(["192.0.2.0/28", "192.0.2.32-192.0.2.40"]));
+        assert!(validate::create(IP_ADDRESS_POOL, &valid).is_empty());
+        assert_eq!(valid["spec"]["autoAssign"], true);
+        assert!(validate::warnings(IP_ADDRESS_POOL, &valid).is_empty());
         let both = pool(json!(["192.0.2.0/28", "2001:db8::/120"]));
         assert!(validate::create(IP_ADDRESS_POOL, &both).is_empty());
         assert_eq!(validate::warnings(IP_ADDRESS_POOL, &both).len(), 1);
     }
 
     #[test]
-    fn errors_name_the_invalid_entry() {
+    fn errors_identify_the_invalid_entry() {
         let fields = |pool: &Value| {
             let errors = validate::create(IP_ADDRESS_POOL, pool);
             let fields = errors.into_iter().map(|error| error.field);

@@ -1,6 +1,6 @@
 //! The MetalLB kinds that configure addresses for LoadBalancer Services. They are built in but look like MetalLB's
-//! custom resources, so nothing has to be installed. They hand out addresses of the nodes' network, so no namespace
-//! role grants access to them.
+//! custom resources, so nothing has to be installed. Because they allocate addresses from the nodes' network, the
+//! default roles `view`, `edit` and `admin` grant no access to them.
 
 use serde_json::Value;
 

@@ -23,9 +23,9 @@ fn columns() -> Vec<Column<'static>> {
 }
 
 /// Returns the total CPU and memory usage of the items, in column order.
-fn usage<'a>(of: impl Iterator<Item = &'a Value> + Clone) -> [Value; 2] {
+fn usage<'a>(items: impl Iterator<Item = &'a Value> + Clone) -> [Value; 2] {
     RESOURCES.map(|resource| {
-        let parts = of.clone().map(|it| string(&it["usage"], resource));
+        let parts = items.clone().map(|it| string(&it["usage"], resource));
         let parts = parts.filter_map(|text| Quantity::parse(text).ok());
         let sum = parts.fold(Quantity::ZERO, Quantity::add);
         sum.to_string().into()

@@ -46,7 +46,7 @@ impl Rules for Ingress {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             ("spec.tls[].secretName", FieldFormat::SUBDOMAIN),
             (
                 "spec.defaultBackend.resource.apiGroup",
@@ -67,7 +67,7 @@ impl Rules for Ingress {
                 FieldFormat::SEGMENT,
             ),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -75,7 +75,7 @@ impl Rules for Ingress {
     }
 
     fn validate_create(&self, object: &Value, errors: &mut Errors) {
-        check_new(object, errors);
+        check_create(object, errors);
     }
 
     fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
@@ -116,19 +116,19 @@ fn check(object: &Value, errors: &mut Errors) {
         }
     }
     for (index, tls) in items(&spec["tls"]).iter().enumerate() {
-        for (number, given) in items(&tls["hosts"]).iter().enumerate() {
+        for (number, input) in items(&tls["hosts"]).iter().enumerate() {
             let path = format!("spec.tls[{index}].hosts[{number}]");
-            check_host(given.as_str().unwrap_or_default(), &path, errors);
+            check_host(input.as_str().unwrap_or_default(), &path, errors);
         }
     }
     for (index, rule) in rules.iter().enumerate() {
         let path = format!("spec.rules[{index}]");
-        let given = text(rule, "host");
-        if given.parse::<std::net::IpAddr>().is_ok() {
+        let input = text(rule, "host");
+        if input.parse::<std::net::IpAddr>().is_ok() {
             let detail = "must be a DNS name, not an IP address";
-            errors.push(FieldError::invalid(format!("{path}.host"), given, detail));
-        } else if !given.is_empty() {
-            check_host(given, &format!("{path}.host"), errors);
+            errors.push(FieldError::invalid(format!("{path}.host"), input, detail));
+        } else if !input.is_empty() {
+            check_host(input, &format!("{path}.host"), errors);
         }
         if rule["http"].is_null() {
             continue;
@@ -137,15 +137,15 @@ fn check(object: &Value, errors: &mut Errors) {
         if items(&rule["http"]["paths"]).is_empty() {
             errors.push(FieldError::required(path.clone(), ""));
         }
-        for (index, given) in items(&rule["http"]["paths"]).iter().enumerate() {
+        for (index, input) in items(&rule["http"]["paths"]).iter().enumerate() {
             let path = format!("{path}[{index}]");
-            check_path(given, &path, errors);
-            check_backend(&given["backend"], &format!("{path}.backend"), errors);
+            check_path(input, &path, errors);
+            check_backend(&input["backend"], &format!("{path}.backend"), errors);
         }
     }
 }
 
-fn check_new(object: &Value, errors: &mut Errors) {
+fn check_create(object: &Value, errors: &mut Errors) {
     let annotation = meta::annotation(object, CLASS_ANNOTATION);
     if let Some(class) = annotation.filter(|_| !object["spec"]["ingressClassName"].is_null()) {
         let path = format!("metadata.annotations[{CLASS_ANNOTATION}]");
@@ -156,9 +156,9 @@ fn check_new(object: &Value, errors: &mut Errors) {
 
 fn check_status(new: &Value, errors: &mut Errors) {
     let ingress = items(&new["status"]["loadBalancer"]["ingress"]);
-    for (index, point) in ingress.iter().enumerate() {
+    for (index, entry) in ingress.iter().enumerate() {
         let path = format!("status.loadBalancer.ingress[{index}]");
-        let (address, host) = (text(point, "ip"), text(point, "hostname"));
+        let (address, host) = (text(entry, "ip"), text(entry, "hostname"));
         if !address.is_empty() && address.parse::<std::net::IpAddr>().is_err() {
             let detail = "must be a valid IP address";
             errors.push(FieldError::invalid(format!("{path}.ip"), address, detail));
@@ -176,44 +176,48 @@ fn check_status(new: &Value, errors: &mut Errors) {
 }
 
 /// Validates a host, which is a DNS name with an optional wildcard as its first label.
-fn check_host(given: &str, path: &str, errors: &mut Errors) {
-    for problem in match given.contains('*') {
-        true => name::wildcard(given),
-        false => name::subdomain(given),
+fn check_host(input: &str, path: &str, errors: &mut Errors) {
+    for problem in match input.contains('*') {
+        true => name::wildcard(input),
+        false => name::subdomain(input),
     } {
-        errors.push(FieldError::invalid(path, given, problem));
+        errors.push(FieldError::invalid(path, input, problem));
     }
 }
 
-fn check_path(given: &Value, path: &str, errors: &mut Errors) {
-    let location = text(given, "path");
-    let of_path = format!("{path}.path");
-    let absolute = "must be an absolute path";
-    match text(given, "pathType") {
+fn check_path(input: &Value, path: &str, errors: &mut Errors) {
+    let location = text(input, "path");
+    let path_field = format!("{path}.path");
+    let not_absolute = "must be an absolute path";
+    match text(input, "pathType") {
         "" => {
             let detail = "pathType must be specified";
             errors.push(FieldError::required(format!("{path}.pathType"), detail));
         }
         "Exact" | "Prefix" => {
             if !location.starts_with('/') {
-                errors.push(FieldError::invalid(of_path.clone(), location, absolute));
+                errors.push(FieldError::invalid(
+                    path_field.clone(),
+                    location,
+                    not_absolute,
+                ));
             }
             for part in INVALID_PATH_SEQUENCES {
                 if location.contains(part) {
                     let detail = format!("must not contain '{part}'");
-                    errors.push(FieldError::invalid(of_path.clone(), location, detail));
+                    errors.push(FieldError::invalid(path_field.clone(), location, detail));
                 }
             }
             for end in INVALID_PATH_SUFFIXES {
                 if location.ends_with(end) {
                     let detail = format!("cannot end with '{end}'");
-                    errors.push(FieldError::invalid(of_path.clone(), location, detail));
+                    errors.push(FieldError::invalid(path_field.clone(), location, detail));
                 }
             }
         }
         "ImplementationSpecific" => {
             if !location.is_empty() && !location.starts_with('/') {
-                errors.push(FieldError::invalid(of_path, location, absolute));
+                errors.push(FieldError::invalid(path_field, location, not_absolute));
             }
         }
         other => {
@@ -238,12 +242,12 @@ fn check_backend(backend: &Value, path: &str, errors: &mut Errors) {
         }
         return;
     }
-    let of_name = format!("{path}.service.name");
+    let name_path = format!("{path}.service.name");
     match text(service, "name") {
-        "" => errors.push(FieldError::required(of_name, "")),
-        given => {
-            for problem in name::label_1035(given) {
-                errors.push(FieldError::invalid(of_name.clone(), given, problem));
+        "" => errors.push(FieldError::required(name_path, "")),
+        input => {
+            for problem in name::label_1035(input) {
+                errors.push(FieldError::invalid(name_path.clone(), input, problem));
             }
         }
     }
@@ -295,13 +299,13 @@ pub(super) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         .map(|rule| string(rule, "host"))
         .filter(|host| !host.is_empty())
         .collect();
-    let mut shown = hosts[..hosts.len().min(MAX_DISPLAYED_HOSTS)].join(",");
+    let mut displayed = hosts[..hosts.len().min(MAX_DISPLAYED_HOSTS)].join(",");
     if hosts.len() > MAX_DISPLAYED_HOSTS {
-        shown += &format!(" + {} more...", hosts.len() - MAX_DISPLAYED_HOSTS);
+        displayed += &format!(" + {} more...", hosts.len() - MAX_DISPLAYED_HOSTS);
     }
-    let points = list(&object["status"]["loadBalancer"], "ingress").iter();
-    let addresses: Vec<&str> = points
-        .map(|point| or(string(point, "ip"), string(point, "hostname")))
+    let entries = list(&object["status"]["loadBalancer"], "ingress").iter();
+    let addresses: Vec<&str> = entries
+        .map(|entry| or(string(entry, "ip"), string(entry, "hostname")))
         .filter(|address| !address.is_empty())
         .collect();
     let ports = match list(spec, "tls").is_empty() {
@@ -311,7 +315,7 @@ pub(super) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
     vec![
         meta::name(object).into(),
         or(class, "<none>").into(),
-        or(&shown, "*").into(),
+        or(&displayed, "*").into(),
         addresses.join(",").into(),
         ports.into(),
         age(object, now),
@@ -330,10 +334,10 @@ mod tests {
         errors.iter().map(FieldError::to_string).collect()
     }
 
-    fn path(given: Value) -> Value {
+    fn path(input: Value) -> Value {
         let mut path = json!({"path": "/", "pathType": "Prefix",
             "backend": {"service": {"name": "blog", "port": {"number": 80}}}});
-        for (field, value) in given.as_object().into_iter().flatten() {
+        for (field, value) in input.as_object().into_iter().flatten() {
             path[field] = value.clone();
         }
         json!({"rules": [{"host": "blog.example.com", "http": {"paths": [path]}}]})
@@ -348,7 +352,7 @@ mod tests {
             ),
             [""; 0]
         );
-        for (wrong, field) in [
+        for (invalid, field) in [
             (json!({"pathType": null}), "pathType: Required"),
             (json!({"pathType": "Regex"}), "pathType: Unsupported"),
             (json!({"path": "blog"}), "path: Invalid"),
@@ -367,7 +371,7 @@ mod tests {
                 "backend.service.name: Required",
             ),
         ] {
-            let found = validation_errors(path(wrong));
+            let found = validation_errors(path(invalid));
             let expected = format!("spec.rules[0].http.paths[0].{field}");
             assert!(
                 found.len() == 1 && found[0].starts_with(&expected),
@@ -382,8 +386,8 @@ mod tests {
         let host = |host: &str| validation_errors(json!({"rules": [{"host": host}]}));
         assert_eq!(host("*.example.com"), [""; 0]);
         assert_eq!(host(""), [""; 0]);
-        for wrong in ["10.0.0.1", "a.*.example.com", "*", "Blog"] {
-            assert_eq!(host(wrong).len(), 1, "{wrong}");
+        for invalid in ["10.0.0.1", "a.*.example.com", "*", "Blog"] {
+            assert_eq!(host(invalid).len(), 1, "{invalid}");
         }
     }
 

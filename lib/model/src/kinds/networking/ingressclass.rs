@@ -1,4 +1,4 @@
-//! IngressClass: names the controller that serves the Ingresses of the class.
+//! IngressClass: identifies the controller that serves the Ingresses of the class.
 
 use serde_json::Value;
 
@@ -46,14 +46,14 @@ impl Rules for IngressClass {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             ("spec.controller", FieldFormat::Name(name::domain_path)),
             ("spec.parameters.apiGroup", FieldFormat::NON_EMPTY_SUBDOMAIN),
             ("spec.parameters.kind", FieldFormat::SEGMENT),
             ("spec.parameters.name", FieldFormat::SEGMENT),
             ("spec.parameters.namespace", FieldFormat::LABEL),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -76,15 +76,15 @@ impl Rules for IngressClass {
             }
         }
         let namespace = text(parameters, "namespace");
-        let of_namespace = format!("{path}.namespace");
+        let namespace_path = format!("{path}.namespace");
         match text(parameters, "scope") {
             "Namespace" if namespace.is_empty() => {
                 let detail = "`parameters.scope` is set to 'Namespace'";
-                errors.push(FieldError::required(of_namespace, detail));
+                errors.push(FieldError::required(namespace_path, detail));
             }
             "Cluster" if !namespace.is_empty() => {
                 let detail = "`parameters.scope` is set to 'Cluster'";
-                errors.push(FieldError::forbidden(of_namespace, detail));
+                errors.push(FieldError::forbidden(namespace_path, detail));
             }
             "Namespace" | "Cluster" => {}
             other => {
@@ -101,8 +101,8 @@ impl Rules for IngressClass {
 
     fn warnings(&self, object: &Value) -> Vec<String> {
         let spec = &object["spec"];
-        let is_ours = text(spec, "controller") == CONTROLLER;
-        match is_ours && !spec["parameters"].is_null() {
+        let is_built_in = text(spec, "controller") == CONTROLLER;
+        match is_built_in && !spec["parameters"].is_null() {
             true => vec![format!(
                 "spec.parameters: {CONTROLLER} does not support parameters"
             )],
@@ -125,17 +125,17 @@ impl Rules for IngressClass {
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         let spec = &object["spec"];
         let parameters = &spec["parameters"];
-        let mut shown = string(parameters, "kind").to_owned();
+        let mut displayed = string(parameters, "kind").to_owned();
         if !string(parameters, "apiGroup").is_empty() {
-            shown = format!("{shown}.{}", string(parameters, "apiGroup"));
+            displayed = format!("{displayed}.{}", string(parameters, "apiGroup"));
         }
-        if !shown.is_empty() {
-            shown = format!("{shown}/{}", string(parameters, "name"));
+        if !displayed.is_empty() {
+            displayed = format!("{displayed}/{}", string(parameters, "name"));
         }
         vec![
             meta::name(object).into(),
             string(spec, "controller").into(),
-            or(&shown, "<none>").into(),
+            or(&displayed, "<none>").into(),
             age(object, now),
         ]
     }
@@ -160,15 +160,18 @@ mod tests {
                 .map(|error| error.field)
                 .collect::<Vec<_>>()
         };
-        let right =
+        let valid =
             class(json!({"controller": "example.com/a", "parameters": {"kind": "K", "name": "n"}}));
-        assert_eq!(invalid_fields(&right), [""; 0]);
-        assert_eq!(IngressClass.warnings(&right), [""; 0]);
+        assert_eq!(invalid_fields(&valid), [""; 0]);
+        assert_eq!(IngressClass.warnings(&valid), [""; 0]);
         let parameters = json!({"kind": "K", "name": "n"});
         let ours = class(json!({"controller": CONTROLLER, "parameters": parameters}));
         assert_eq!(IngressClass.warnings(&ours).len(), 1);
-        let shown = IngressClass.cells(&right, jiff::Timestamp::UNIX_EPOCH);
-        assert_eq!(shown[..3], ["c", "example.com/a", "K/n"].map(Value::from));
+        let displayed = IngressClass.cells(&valid, jiff::Timestamp::UNIX_EPOCH);
+        assert_eq!(
+            displayed[..3],
+            ["c", "example.com/a", "K/n"].map(Value::from)
+        );
         assert_eq!(
             invalid_fields(&class(json!({"controller": "a"}))),
             ["spec.controller"]
@@ -178,7 +181,7 @@ mod tests {
         assert_eq!(invalid_fields(&wrong), ["spec.parameters.namespace"]);
         let mut errors = Errors::new();
         let other = class(json!({"controller": "example.com/b"}));
-        IngressClass.validate_update(&other, &right, &mut errors);
+        IngressClass.validate_update(&other, &valid, &mut errors);
         assert_eq!(errors.len(), 1);
     }
 }

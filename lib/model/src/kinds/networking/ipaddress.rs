@@ -51,18 +51,18 @@ impl Rules for IpAddress {
             return;
         }
         for field in PARENT_FIELDS {
-            let (given, path) = (text(parent, field), format!("spec.parentRef.{field}"));
-            let problems = match (field, given) {
+            let (value, path) = (text(parent, field), format!("spec.parentRef.{field}"));
+            let problems = match (field, value) {
                 ("resource" | "name", "") => {
                     errors.push(FieldError::required(path, ""));
                     continue;
                 }
                 (_, "") => continue,
-                ("group", _) => name::subdomain(given),
-                _ => name::path_segment(given),
+                ("group", _) => name::subdomain(value),
+                _ => name::path_segment(value),
             };
             for problem in problems {
-                errors.push(FieldError::invalid(path.as_str(), given, problem));
+                errors.push(FieldError::invalid(path.as_str(), value, problem));
             }
         }
     }

@@ -60,11 +60,11 @@ impl Rules for NetworkPolicy {
         for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
             for (index, rule) in items(&spec[direction]).iter().enumerate() {
                 let path = format!("spec.{direction}[{index}]");
-                for (index, given) in items(&rule["ports"]).iter().enumerate() {
-                    check_port(given, &format!("{path}.ports[{index}]"), errors);
+                for (index, input) in items(&rule["ports"]).iter().enumerate() {
+                    check_port(input, &format!("{path}.ports[{index}]"), errors);
                 }
-                for (index, given) in items(&rule[peers]).iter().enumerate() {
-                    check_peer(given, &format!("{path}.{peers}[{index}]"), errors);
+                for (index, input) in items(&rule[peers]).iter().enumerate() {
+                    check_peer(input, &format!("{path}.{peers}[{index}]"), errors);
                 }
             }
         }
@@ -76,10 +76,10 @@ impl Rules for NetworkPolicy {
             errors.push(error);
             return;
         }
-        for (index, given) in types.iter().filter_map(Value::as_str).enumerate() {
-            if !TYPES.contains(&given) {
+        for (index, input) in types.iter().filter_map(Value::as_str).enumerate() {
+            if !TYPES.contains(&input) {
                 let path = format!("spec.policyTypes[{index}]");
-                errors.push(FieldError::not_supported(path, given, &TYPES));
+                errors.push(FieldError::not_supported(path, input, &TYPES));
             }
         }
     }
@@ -115,61 +115,65 @@ impl Rules for NetworkPolicy {
 /// Returns true if a policy refers to other pods by selector or by named port, so that enforcing it requires watching
 /// all pods.
 pub fn policy_references_pods(policy: &Value) -> bool {
-    let of = |direction: &str, field: &'static str| {
+    let rule_items = |direction: &str, field: &'static str| {
         let rules = items(&policy["spec"][direction]).iter();
         rules.flat_map(move |rule| items(&rule[field]))
     };
-    let mut peers = of("ingress", "from").chain(of("egress", "to"));
+    let mut peers = rule_items("ingress", "from").chain(rule_items("egress", "to"));
     peers.any(|peer| peer["ipBlock"].is_null())
-        || of("egress", "ports").any(|port| port["port"].is_string())
+        || rule_items("egress", "ports").any(|port| port["port"].is_string())
 }
 
-fn check_port(given: &Value, path: &str, errors: &mut Errors) {
-    let protocol = text(given, "protocol");
+fn check_port(input: &Value, path: &str, errors: &mut Errors) {
+    let protocol = text(input, "protocol");
     if !PROTOCOLS.contains(&protocol) {
         let path = format!("{path}.protocol");
         errors.push(FieldError::not_supported(path, protocol, &PROTOCOLS));
     }
-    let of_port = format!("{path}.port");
-    let last = given["endPort"].as_i64();
-    let of_last = format!("{path}.endPort");
-    match &given["port"] {
+    let port_path = format!("{path}.port");
+    let last = input["endPort"].as_i64();
+    let end_port_path = format!("{path}.endPort");
+    match &input["port"] {
         Value::Null if last.is_some() => {
             let detail = "may not be specified when `port` is not specified";
-            errors.push(FieldError::invalid(of_last, last, detail));
+            errors.push(FieldError::invalid(end_port_path, last, detail));
         }
         Value::Null => {}
         Value::String(port) => {
             if let Some(last) = last {
                 let detail = "may not be specified when `port` is non-numeric";
-                errors.push(FieldError::invalid(of_last, last, detail));
+                errors.push(FieldError::invalid(end_port_path, last, detail));
             }
             for problem in name::port_name(port) {
-                errors.push(FieldError::invalid(of_port.clone(), port.as_str(), problem));
+                errors.push(FieldError::invalid(
+                    port_path.clone(),
+                    port.as_str(),
+                    problem,
+                ));
             }
         }
         number => {
             let first = number.as_i64().unwrap_or(0);
             for problem in name::port_number(first) {
-                errors.push(FieldError::invalid(of_port.clone(), first, problem));
+                errors.push(FieldError::invalid(port_path.clone(), first, problem));
             }
             if let Some(last) = last.filter(|last| *last < first) {
                 let detail = "must be greater than or equal to `port`";
-                errors.push(FieldError::invalid(of_last.clone(), last, detail));
+                errors.push(FieldError::invalid(end_port_path.clone(), last, detail));
             }
             for (last, problem) in last.into_iter().flat_map(|last| {
                 let problems = name::port_number(last).into_iter();
                 problems.map(move |problem| (last, problem))
             }) {
-                errors.push(FieldError::invalid(of_last.clone(), last, problem));
+                errors.push(FieldError::invalid(end_port_path.clone(), last, problem));
             }
         }
     }
 }
 
-fn check_peer(given: &Value, path: &str, errors: &mut Errors) {
+fn check_peer(input: &Value, path: &str, errors: &mut Errors) {
     let [pods, namespaces, block] =
-        ["podSelector", "namespaceSelector", "ipBlock"].map(|field| &given[field]);
+        ["podSelector", "namespaceSelector", "ipBlock"].map(|field| &input[field]);
     if pods.is_null() && namespaces.is_null() && block.is_null() {
         let detail = "must specify a peer";
         errors.push(FieldError::required(path, detail));
@@ -187,23 +191,23 @@ fn check_peer(given: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::forbidden(path, detail));
         return;
     }
-    let given = text(block, "cidr");
-    let Some(whole) = parse_cidr(given) else {
+    let input = text(block, "cidr");
+    let Some(cidr) = parse_cidr(input) else {
         let path = format!("{path}.cidr");
-        errors.push(match given.is_empty() {
+        errors.push(match input.is_empty() {
             true => FieldError::required(path, ""),
-            false => FieldError::invalid(path, given, INVALID_CIDR),
+            false => FieldError::invalid(path, input, INVALID_CIDR),
         });
         return;
     };
-    for (index, given) in items(&block["except"]).iter().enumerate() {
+    for (index, input) in items(&block["except"]).iter().enumerate() {
         let path = format!("{path}.except[{index}]");
-        let given = given.as_str().unwrap_or_default();
-        match parse_cidr(given) {
-            None => errors.push(FieldError::invalid(path, given, INVALID_CIDR)),
-            Some(part) if !is_strict_subset(part, whole) => {
+        let input = input.as_str().unwrap_or_default();
+        match parse_cidr(input) {
+            None => errors.push(FieldError::invalid(path, input, INVALID_CIDR)),
+            Some(subnet) if !is_strict_subset(subnet, cidr) => {
                 let detail = format!("must be a strict subset of `cidr`: {}", text(block, "cidr"));
-                errors.push(FieldError::invalid(path, given, detail));
+                errors.push(FieldError::invalid(path, input, detail));
             }
             Some(_) => {}
         }
@@ -229,8 +233,8 @@ fn network_address(address: u128, bits: u32) -> u128 {
     }
 }
 
-fn is_strict_subset(part: (u128, u32), whole: (u128, u32)) -> bool {
-    part.1 > whole.1 && network_address(part.0, whole.1) == whole.0
+fn is_strict_subset(subnet: (u128, u32), cidr: (u128, u32)) -> bool {
+    subnet.1 > cidr.1 && network_address(subnet.0, cidr.1) == cidr.0
 }
 
 #[cfg(test)]
@@ -261,8 +265,8 @@ mod tests {
             policy(both)["spec"]["egress"][0]["ports"][0]["protocol"],
             "TCP"
         );
-        let own = json!({"podSelector": {}, "policyTypes": ["Egress"]});
-        assert_eq!(types(own), json!(["Egress"]));
+        let explicit = json!({"podSelector": {}, "policyTypes": ["Egress"]});
+        assert_eq!(types(explicit), json!(["Egress"]));
     }
 
     #[test]
@@ -273,9 +277,12 @@ mod tests {
             policy_references_pods(&policy(spec))
         };
         let block = json!([{"ipBlock": {"cidr": "10.0.0.0/8"}}]);
-        let named = json!([{"port": "http"}]);
-        assert!(!names("ingress", json!({"from": block, "ports": named})));
-        assert!(names("egress", json!({"to": block, "ports": named})));
+        let named_port = json!([{"port": "http"}]);
+        assert!(!names(
+            "ingress",
+            json!({"from": block, "ports": named_port})
+        ));
+        assert!(names("egress", json!({"to": block, "ports": named_port})));
         assert!(!names("egress", json!({"ports": [{"port": 53}]})));
         assert!(names("egress", json!({"to": [{"podSelector": {}}]})));
         assert!(names(

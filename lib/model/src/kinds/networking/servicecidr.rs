@@ -29,19 +29,19 @@ struct ServiceCidr;
 
 impl Rules for ServiceCidr {
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        let all = &object["spec"]["cidrs"];
-        if items(all).is_empty() {
+        let cidrs = &object["spec"]["cidrs"];
+        if items(cidrs).is_empty() {
             errors.push(FieldError::required(
                 "spec.cidrs",
                 "at least one CIDR required",
             ));
         }
         let mut families = Vec::new();
-        for (index, given) in items(all).iter().enumerate() {
-            let given = given.as_str().unwrap_or_default();
-            let detail = match given.parse::<IpRange>() {
+        for (index, cidr) in items(cidrs).iter().enumerate() {
+            let cidr = cidr.as_str().unwrap_or_default();
+            let detail = match cidr.parse::<IpRange>() {
                 Err(error) => format!("must be a valid CIDR value, such as 10.9.8.0/24: {error}"),
-                Ok(range) if range.to_string() != given => {
+                Ok(range) if range.to_string() != cidr => {
                     format!("must be in canonical form (\"{range}\")")
                 }
                 Ok(range) if families.contains(&range.family()) => {
@@ -54,7 +54,7 @@ impl Rules for ServiceCidr {
             };
             errors.push(FieldError::invalid(
                 format!("spec.cidrs[{index}]"),
-                given,
+                cidr,
                 detail,
             ));
         }
@@ -70,7 +70,10 @@ impl Rules for ServiceCidr {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("CIDRs", "One CIDR per IP family."),
+            Column::text(
+                "CIDRs",
+                "The CIDRs from which cluster IPs are allocated, one per IP family.",
+            ),
             Column::AGE,
         ]
     }

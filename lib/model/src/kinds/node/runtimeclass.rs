@@ -29,8 +29,8 @@ struct RuntimeClass;
 
 impl Rules for RuntimeClass {
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[("scheduling.tolerations", FieldFormat::Set)];
-        FORMS
+        const FORMATS: FieldFormats = &[("scheduling.tolerations", FieldFormat::Set)];
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

@@ -50,14 +50,14 @@ impl Rules for PodDisruptionBudget {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             (
                 "spec.unhealthyPodEvictionPolicy",
                 FieldFormat::OneOf(&["AlwaysAllow", "IfHealthyBudget"]),
             ),
             ("status.conditions", FieldFormat::CONDITIONS),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate_name(&self, name: &str) -> Vec<String> {
@@ -126,18 +126,18 @@ impl Rules for PodDisruptionBudget {
 /// Validates a non-negative number of pods or a percentage of at most 100.
 fn check_int_or_percent(spec: &Value, field: &str, errors: &mut Errors) {
     let path = format!("spec.{field}");
-    let Value::String(given) = &spec[field] else {
+    let Value::String(amount) = &spec[field] else {
         not_negative(spec, "spec", &[field], errors);
         return;
     };
-    let problems = name::percent(given);
-    let percentage: u64 = given.trim_end_matches('%').parse().unwrap_or(u64::MAX);
+    let problems = name::percent(amount);
+    let percentage: u64 = amount.trim_end_matches('%').parse().unwrap_or(u64::MAX);
     if problems.is_empty() && percentage > 100 {
         let detail = "must not be greater than 100%";
-        errors.push(FieldError::invalid(path.clone(), given.as_str(), detail));
+        errors.push(FieldError::invalid(path.clone(), amount.as_str(), detail));
     }
     for problem in problems {
-        errors.push(FieldError::invalid(path.clone(), given.as_str(), problem));
+        errors.push(FieldError::invalid(path.clone(), amount.as_str(), problem));
     }
 }
 
@@ -154,15 +154,15 @@ mod tests {
     #[test]
     fn budget_has_one_valid_number_or_percentage() {
         let selector = json!({"matchLabels": {"app": "web"}});
-        for right in [
+        for valid in [
             json!({"selector": selector, "minAvailable": 2}),
             json!({"selector": selector, "maxUnavailable": "100%"}),
             json!({"selector": selector, "unhealthyPodEvictionPolicy": "AlwaysAllow"}),
             json!({}),
         ] {
-            assert_eq!(validation_errors(right), [""; 0]);
+            assert_eq!(validation_errors(valid), [""; 0]);
         }
-        for (wrong, field) in [
+        for (invalid, field) in [
             (json!({"minAvailable": 1, "maxUnavailable": 1}), "spec: "),
             (json!({"minAvailable": -1}), "spec.minAvailable: "),
             (json!({"minAvailable": "101%"}), "spec.minAvailable: "),
@@ -172,7 +172,7 @@ mod tests {
                 "spec.unhealthyPodEvictionPolicy: ",
             ),
         ] {
-            let found = validation_errors(wrong);
+            let found = validation_errors(invalid);
             assert_eq!(found.len(), 1, "{found:?}");
             assert!(found[0].starts_with(field), "{found:?}");
         }

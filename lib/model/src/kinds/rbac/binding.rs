@@ -39,9 +39,13 @@ pub(super) fn check(object: &Value, namespaced: bool, errors: &mut Errors) {
     } else {
         &["ClusterRole"]
     };
-    let given = text(role, "kind");
-    if !allowed.contains(&given) {
-        errors.push(FieldError::not_supported("roleRef.kind", given, allowed));
+    let role_kind = text(role, "kind");
+    if !allowed.contains(&role_kind) {
+        errors.push(FieldError::not_supported(
+            "roleRef.kind",
+            role_kind,
+            allowed,
+        ));
     }
     let target = text(role, "name");
     if target.is_empty() {
@@ -57,15 +61,19 @@ pub(super) fn check(object: &Value, namespaced: bool, errors: &mut Errors) {
 }
 
 fn check_subject(subject: &Value, namespaced: bool, path: &str, errors: &mut Errors) {
-    let (own, group) = (text(subject, "name"), text(subject, "apiGroup"));
-    if own.is_empty() {
+    let (subject_name, group) = (text(subject, "name"), text(subject, "apiGroup"));
+    if subject_name.is_empty() {
         errors.push(FieldError::required(format!("{path}.name"), ""));
     }
     match text(subject, "kind") {
         "ServiceAccount" => {
-            if !own.is_empty() {
-                for problem in name::subdomain(own) {
-                    errors.push(FieldError::invalid(format!("{path}.name"), own, problem));
+            if !subject_name.is_empty() {
+                for problem in name::subdomain(subject_name) {
+                    errors.push(FieldError::invalid(
+                        format!("{path}.name"),
+                        subject_name,
+                        problem,
+                    ));
                 }
             }
             if !group.is_empty() {
@@ -102,11 +110,14 @@ fn check_subject(subject: &Value, namespaced: bool, path: &str, errors: &mut Err
 pub(super) fn columns() -> Vec<Column<'static>> {
     vec![
         Column::NAME,
-        Column::text("Role", "Role that is granted."),
+        Column::text("Role", "The role that the binding grants."),
         Column::AGE,
-        Column::wide("Users", "Users to whom it is granted."),
-        Column::wide("Groups", "Groups to whom it is granted."),
-        Column::wide("ServiceAccounts", "Service accounts to whom it is granted."),
+        Column::wide("Users", "The users that the binding grants the role to."),
+        Column::wide("Groups", "The groups that the binding grants the role to."),
+        Column::wide(
+            "ServiceAccounts",
+            "The service accounts that the binding grants the role to.",
+        ),
     ]
 }
 

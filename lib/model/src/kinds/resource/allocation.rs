@@ -23,7 +23,7 @@ const MAX_HARDWARE_ADDRESS_BYTES: usize = 128;
 const IDENTITY: [&str; 4] = ["driver", "pool", "device", "shareID"];
 
 fn is_allocated(allocation: &Value, device: &Value) -> bool {
-    // Bound the search. A longer list is reported as a separate error.
+    // Search at most [`MAX_ALLOCATION_RESULTS`] results. A longer list is reported as a separate error.
     let mut results = items(&allocation["devices"]["results"])
         .iter()
         .take(MAX_ALLOCATION_RESULTS);
@@ -44,13 +44,13 @@ pub(super) fn drop_deallocated_status(new: &mut Value, old: &Value) {
 }
 
 pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
-    let (status, before) = (FieldCursor::of(new, "status"), &old["status"]);
-    let reserved = status.at("reservedFor");
+    let (status, before) = (FieldCursor::new(new, "status"), &old["status"]);
+    let reserved = status.field("reservedFor");
     let consumers = reserved.list(MAX_CONSUMERS, errors);
     check_unique(&consumers, &["uid"], errors);
     for consumer in &consumers {
         for field in ["resource", "name", "uid"] {
-            consumer.at(field).name(|_| Vec::new(), errors);
+            consumer.field(field).name(|_| Vec::new(), errors);
         }
     }
     let is_new = |it: &FieldCursor<'_>| !items(&before["reservedFor"]).contains(it.value);
@@ -72,32 +72,35 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
         }
         Some(_) => {}
     }
-    let reports = status.at("devices").list(MAX_ALLOCATION_RESULTS, errors);
+    let reports = status.field("devices").list(MAX_ALLOCATION_RESULTS, errors);
     check_unique(&reports, &IDENTITY, errors);
-    for one in &reports {
-        if !is_allocated(&status.value["allocation"], one.value) {
-            errors.push(one.invalid("must be an allocated device in the claim"));
+    for report in &reports {
+        if !is_allocated(&status.value["allocation"], report.value) {
+            errors.push(report.invalid("must be an allocated device in the claim"));
         }
-        check_device_status(one, errors);
+        check_device_status(report, errors);
     }
 }
 
 fn check_allocation(allocation: &FieldCursor<'_>, spec: &Value, errors: &mut Errors) {
-    let devices = allocation.at("devices");
-    for result in devices.at("results").list(MAX_ALLOCATION_RESULTS, errors) {
-        request::check_reference(&result.at("request"), spec, errors);
-        result.at("driver").name(driver_name, errors);
-        result.at("pool").name(pool_name, errors);
-        result.at("device").name(name::label, errors);
+    let devices = allocation.field("devices");
+    for result in devices
+        .field("results")
+        .list(MAX_ALLOCATION_RESULTS, errors)
+    {
+        request::check_reference(&result.field("request"), spec, errors);
+        result.field("driver").name(driver_name, errors);
+        result.field("pool").name(pool_name, errors);
+        result.field("device").name(name::label, errors);
         device::check_binding_conditions(&result, errors);
         for amount in result
-            .at("consumedCapacity")
+            .field("consumedCapacity")
             .entries(attribute_name, errors)
         {
             amount.not_negative(errors);
         }
     }
-    for config in devices.at("config").list(MAX_CONFIGS, errors) {
+    for config in devices.field("config").list(MAX_CONFIGS, errors) {
         one_of(
             config.value,
             &config.path,
@@ -114,10 +117,10 @@ fn check_allocation(allocation: &FieldCursor<'_>, spec: &Value, errors: &mut Err
 }
 
 fn check_device_status(report: &FieldCursor<'_>, errors: &mut Errors) {
-    let conditions = report.at("conditions").list(MAX_CONDITIONS, errors);
+    let conditions = report.field("conditions").list(MAX_CONDITIONS, errors);
     check_unique(&conditions, &["type"], errors);
     for condition in conditions {
-        condition.at("type").name(name::qualified, errors);
+        condition.field("type").name(name::qualified, errors);
         one_of(
             condition.value,
             &condition.path,
@@ -126,30 +129,30 @@ fn check_device_status(report: &FieldCursor<'_>, errors: &mut Errors) {
             errors,
         );
         for field in ["reason", "lastTransitionTime"] {
-            condition.at(field).name(|_| Vec::new(), errors);
+            condition.field(field).name(|_| Vec::new(), errors);
         }
     }
     if let Some(data) = report.if_set("data") {
         data.opaque(errors);
     }
-    let network = report.at("networkData");
+    let network = report.field("networkData");
     network
-        .at("interfaceName")
+        .field("interfaceName")
         .max_length(MAX_INTERFACE_BYTES, errors);
     network
-        .at("hardwareAddress")
+        .field("hardwareAddress")
         .max_length(MAX_HARDWARE_ADDRESS_BYTES, errors);
-    let addresses = network.at("ips").list(MAX_ADDRESSES, errors);
+    let addresses = network.field("ips").list(MAX_ADDRESSES, errors);
     check_unique(&addresses, &[], errors);
-    for given in addresses {
-        let (address, bits) = given.text().split_once('/').unwrap_or_default();
-        let read = (address.parse::<IpAddr>(), bits.parse::<u8>());
+    for entry in addresses {
+        let (address, bits) = entry.text().split_once('/').unwrap_or_default();
+        let parsed = (address.parse::<IpAddr>(), bits.parse::<u8>());
         if !matches!(
-            read,
+            parsed,
             (Ok(IpAddr::V4(_)), Ok(..=32)) | (Ok(IpAddr::V6(_)), Ok(..=128))
         ) {
             errors.push(
-                given.invalid("must be an IP address with a prefix length, such as 10.9.8.7/24"),
+                entry.invalid("must be an IP address with a prefix length, such as 10.9.8.7/24"),
             );
         }
     }

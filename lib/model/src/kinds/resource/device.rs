@@ -23,15 +23,15 @@ const NODE_SELECTION_FIELDS: [&str; 3] = ["nodeName", "nodeSelector", "allNodes"
 /// Validates a device. `per_device_selection` is true if the slice sets `perDeviceNodeSelection`, so that each device
 /// specifies its own nodes.
 pub(super) fn check(device: &FieldCursor<'_>, per_device_selection: bool, errors: &mut Errors) {
-    let attributes = device.at("attributes").entries(attribute_name, errors);
-    let capacities = device.at("capacity").entries(attribute_name, errors);
+    let attributes = device.field("attributes").entries(attribute_name, errors);
+    let capacities = device.field("capacity").entries(attribute_name, errors);
     if attributes.len() + capacities.len() > MAX_ATTRIBUTES_AND_CAPACITIES {
         errors.push(device.invalid(format!(
             "the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES_AND_CAPACITIES}"
         )));
     }
-    for one in &attributes {
-        check_attribute(one, errors);
+    for attribute in &attributes {
+        check_attribute(attribute, errors);
     }
     for capacity in capacities {
         if device.value["allowMultipleAllocations"] != true {
@@ -40,20 +40,26 @@ pub(super) fn check(device: &FieldCursor<'_>, per_device_selection: bool, errors
                 "allowMultipleAllocations must be true",
                 errors,
             );
-        } else if let Some(given) = capacity.if_set("requestPolicy") {
-            check_request_policy(&given, capacity.at("value").amount().unwrap_or(0), errors);
+        } else if let Some(input) = capacity.if_set("requestPolicy") {
+            check_request_policy(
+                &input,
+                capacity.field("value").amount().unwrap_or(0),
+                errors,
+            );
         }
     }
-    for taint in device.at("taints").list(MAX_TAINTS, errors) {
-        taint.at("key").name(name::qualified, errors);
-        taint.at("value").optional_name(name::label_value, errors);
+    for taint in device.field("taints").list(MAX_TAINTS, errors) {
+        taint.field("key").name(name::qualified, errors);
+        taint
+            .field("value")
+            .optional_name(name::label_value, errors);
         one_of(taint.value, &taint.path, "effect", &EFFECTS, errors);
     }
-    for used in device
-        .at("consumesCounters")
+    for consumption in device
+        .field("consumesCounters")
         .set("counterSet", MAX_COUNTER_SETS, errors)
     {
-        check_counters(&used, errors);
+        check_counters(&consumption, errors);
     }
     if per_device_selection {
         check_node_selection(device, &NODE_SELECTION_FIELDS, errors);
@@ -77,7 +83,7 @@ fn check_attribute(attribute: &FieldCursor<'_>, errors: &mut Errors) {
     }
     attribute.exactly_one(&["bool", "int", "string", "version"], errors);
     attribute
-        .at("string")
+        .field("string")
         .max_length(MAX_ATTRIBUTE_BYTES, errors);
     if let Some(version) = attribute.if_set("version") {
         version.max_length(MAX_ATTRIBUTE_BYTES, errors);
@@ -89,16 +95,16 @@ fn check_attribute(attribute: &FieldCursor<'_>, errors: &mut Errors) {
 
 /// Validates the request policy of a consumable capacity whose total is `capacity`.
 fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut Errors) {
-    let default = policy.at("default");
-    let values = policy.at("validValues").list(MAX_VALID_VALUES, errors);
-    let range = policy.at("validRange");
-    let [min, max, step] = ["min", "max", "step"].map(|field| range.at(field));
-    for given in values.iter().chain([&default, &min, &max, &step]) {
-        if given
+    let default = policy.field("default");
+    let values = policy.field("validValues").list(MAX_VALID_VALUES, errors);
+    let range = policy.field("validRange");
+    let [min, max, step] = ["min", "max", "step"].map(|field| range.field(field));
+    for input in values.iter().chain([&default, &min, &max, &step]) {
+        if input
             .amount()
             .is_some_and(|it| !(0..=capacity).contains(&it))
         {
-            errors.push(given.invalid("must be between 0 and the capacity's value"));
+            errors.push(input.invalid("must be between 0 and the capacity's value"));
         }
     }
     if values.is_empty() && range.value.is_null() {
@@ -113,10 +119,10 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
         return;
     };
     if range.value.is_null() {
-        if !values.is_sorted_by(|one, next| one.amount() < next.amount()) {
+        if !values.is_sorted_by(|attribute, next| attribute.amount() < next.amount()) {
             errors.push(
                 policy
-                    .at("validValues")
+                    .field("validValues")
                     .invalid("must be in ascending order"),
             );
         }
@@ -136,12 +142,12 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
         None => {}
         Some(..=0) => errors.push(step.invalid("must be greater than zero")),
         Some(step) => {
-            for given in [default, max] {
-                if given
+            for input in [default, max] {
+                if input
                     .amount()
                     .is_some_and(|it| it.saturating_sub(min_amount) % step != 0)
                 {
-                    errors.push(given.invalid("must be min plus a multiple of step"));
+                    errors.push(input.invalid("must be min plus a multiple of step"));
                 }
             }
         }
@@ -150,7 +156,7 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
 
 /// Validates the counters that a pool provides or a device consumes.
 pub(super) fn check_counters(parent: &FieldCursor<'_>, errors: &mut Errors) {
-    let counters = parent.at("counters");
+    let counters = parent.field("counters");
     let all = counters.entries(name::label, errors);
     match all.len() {
         0 => errors.push(FieldError::required(counters.path, "")),
@@ -158,7 +164,7 @@ pub(super) fn check_counters(parent: &FieldCursor<'_>, errors: &mut Errors) {
         count => errors.push(FieldError::too_many(counters.path, count, MAX_COUNTERS)),
     }
     for counter in all {
-        counter.at("value").not_negative(errors);
+        counter.field("value").not_negative(errors);
     }
 }
 
@@ -175,7 +181,7 @@ pub(super) fn check_node_selection(parent: &FieldCursor<'_>, fields: &[&str], er
     }
     if let Some(selector) = parent.if_set("nodeSelector") {
         scheduling::node_selector(selector.value, &selector.path, errors);
-        let terms = selector.at("nodeSelectorTerms");
+        let terms = selector.field("nodeSelectorTerms");
         if items(terms.value).len() > 1 {
             errors.push(terms.invalid("must have exactly one node selector term"));
         }
@@ -185,7 +191,7 @@ pub(super) fn check_node_selection(parent: &FieldCursor<'_>, fields: &[&str], er
 pub(super) fn check_binding_conditions(parent: &FieldCursor<'_>, errors: &mut Errors) {
     let lists = ["bindingConditions", "bindingFailureConditions"];
     let [mut all, failures] =
-        lists.map(|list| parent.at(list).list(MAX_BINDING_CONDITIONS, errors));
+        lists.map(|list| parent.field(list).list(MAX_BINDING_CONDITIONS, errors));
     if all.is_empty() != failures.is_empty() {
         errors.push(
             parent.invalid("bindingConditions and bindingFailureConditions must be set together"),

@@ -36,9 +36,9 @@ impl Rules for DeviceClass {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        let spec = FieldCursor::of(object, "spec");
+        let spec = FieldCursor::new(object, "spec");
         request::check_selectors(&spec, errors);
-        for config in spec.at("config").list(request::MAX_LIST_ITEMS, errors) {
+        for config in spec.field("config").list(request::MAX_LIST_ITEMS, errors) {
             request::check_config(&config, errors);
         }
         if let Some(resource) = spec.if_set("extendedResourceName") {

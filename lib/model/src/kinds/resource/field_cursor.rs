@@ -21,14 +21,14 @@ pub(super) struct FieldCursor<'a> {
 
 impl<'a> FieldCursor<'a> {
     /// Returns a cursor for a top-level field of an object.
-    pub fn of(object: &'a Value, field: &str) -> FieldCursor<'a> {
+    pub fn new(object: &'a Value, field: &str) -> FieldCursor<'a> {
         FieldCursor {
             value: &object[field],
             path: field.to_owned(),
         }
     }
 
-    pub fn at(&self, field: &str) -> FieldCursor<'a> {
+    pub fn field(&self, field: &str) -> FieldCursor<'a> {
         FieldCursor {
             value: &self.value[field],
             path: format!("{}.{field}", self.path),
@@ -39,7 +39,7 @@ impl<'a> FieldCursor<'a> {
     pub fn if_set(&self, field: &str) -> Option<FieldCursor<'a>> {
         let value = &self.value[field];
         let is_absent = value.is_null() || value.as_array().is_some_and(Vec::is_empty);
-        (!is_absent).then(|| self.at(field))
+        (!is_absent).then(|| self.field(field))
     }
 
     pub fn text(&self) -> &'a str {
@@ -76,7 +76,7 @@ impl<'a> FieldCursor<'a> {
     pub fn set(&self, key: &str, max: usize, errors: &mut Errors) -> Vec<FieldCursor<'a>> {
         let all = self.list(max, errors);
         for item in &all {
-            item.at(key).name(name::label, errors);
+            item.field(key).name(name::label, errors);
         }
         check_unique(&all, &[key], errors);
         all

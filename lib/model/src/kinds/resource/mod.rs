@@ -41,8 +41,8 @@ fn attribute_name(text: &str) -> Vec<String> {
         Some((domain, identifier)) => (driver_name(domain), identifier),
         None => (Vec::new(), text),
     };
-    let begins = identifier.starts_with(|it: char| !it.is_ascii_digit());
-    if !begins
+    let has_valid_start = identifier.starts_with(|it: char| !it.is_ascii_digit());
+    if !has_valid_start
         || !identifier
             .chars()
             .all(|it| it.is_ascii_alphanumeric() || it == '_')

@@ -36,15 +36,17 @@ pub fn check(value: &Value, path: &str, errors: &mut Errors) {
                 continue;
             };
             let path = format!("{path}.{list}[{index}].resources.claims");
-            let uses = FieldCursor { value, path }.list(usize::MAX, errors);
-            check_unique(&uses, &["name", "request"], errors);
-            for used in uses {
-                used.at("request").optional_name(name::label, errors);
-                let name = &used.value["name"];
+            let references = FieldCursor { value, path }.list(usize::MAX, errors);
+            check_unique(&references, &["name", "request"], errors);
+            for reference in references {
+                reference
+                    .field("request")
+                    .optional_name(name::label, errors);
+                let name = &reference.value["name"];
                 if !names.contains_key(name.as_str().unwrap_or_default()) {
                     errors.push(FieldError {
                         detail: "must be one of the names in pod.spec.resourceClaims".to_owned(),
-                        ..FieldError::not_found(used.path, name.clone())
+                        ..FieldError::not_found(reference.path, name.clone())
                     });
                 }
             }

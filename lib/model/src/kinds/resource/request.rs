@@ -32,10 +32,10 @@ pub(super) fn default(parent: &mut Value) {
 }
 
 fn default_request(request: &mut Value) {
-    let is_counted = request["count"].as_i64().is_some_and(|count| count != 0);
+    let has_count = request["count"].as_i64().is_some_and(|count| count != 0);
     let request = map_mut(request);
     default_text(request, "allocationMode", "ExactCount");
-    if text(request, "allocationMode") == "ExactCount" && !is_counted {
+    if text(request, "allocationMode") == "ExactCount" && !has_count {
         request.insert("count".to_owned(), 1.into());
     }
     for toleration in each(Some(request), "tolerations") {
@@ -44,17 +44,20 @@ fn default_request(request: &mut Value) {
 }
 
 pub(super) fn check(spec: &FieldCursor<'_>, errors: &mut Errors) {
-    let devices = spec.at("devices");
-    for request in devices.at("requests").set("name", MAX_LIST_ITEMS, errors) {
+    let devices = spec.field("devices");
+    for request in devices
+        .field("requests")
+        .set("name", MAX_LIST_ITEMS, errors)
+    {
         request.exactly_one(&["exactly", "firstAvailable"], errors);
         let alternatives = request
-            .at("firstAvailable")
+            .field("firstAvailable")
             .set("name", MAX_SUBREQUESTS, errors);
-        for one in alternatives.into_iter().chain(request.if_set("exactly")) {
-            check_request(&one, errors);
+        for alternative in alternatives.into_iter().chain(request.if_set("exactly")) {
+            check_request(&alternative, errors);
         }
     }
-    for constraint in devices.at("constraints").list(MAX_LIST_ITEMS, errors) {
+    for constraint in devices.field("constraints").list(MAX_LIST_ITEMS, errors) {
         check_references(&constraint, spec.value, errors);
         let fields = ["matchAttribute", "distinctAttribute"];
         constraint.exactly_one(&fields, errors);
@@ -65,14 +68,16 @@ pub(super) fn check(spec: &FieldCursor<'_>, errors: &mut Errors) {
             }
         }
     }
-    for config in devices.at("config").list(MAX_LIST_ITEMS, errors) {
+    for config in devices.field("config").list(MAX_LIST_ITEMS, errors) {
         check_references(&config, spec.value, errors);
         check_config(&config, errors);
     }
 }
 
 fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
-    request.at("deviceClassName").name(name::subdomain, errors);
+    request
+        .field("deviceClassName")
+        .name(name::subdomain, errors);
     check_selectors(request, errors);
     one_of(
         request.value,
@@ -81,9 +86,9 @@ fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
         &["All", "ExactCount"],
         errors,
     );
-    let count = request.at("count");
+    let count = request.field("count");
     match (
-        request.at("allocationMode").text(),
+        request.field("allocationMode").text(),
         count.value.as_i64().unwrap_or(0),
     ) {
         ("All", ..=-1 | 1..) => {
@@ -93,14 +98,16 @@ fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
         _ => {}
     }
     for amount in request
-        .at("capacity")
-        .at("requests")
+        .field("capacity")
+        .field("requests")
         .entries(attribute_name, errors)
     {
         amount.not_negative(errors);
     }
-    for toleration in request.at("tolerations").list(MAX_TOLERATIONS, errors) {
-        toleration.at("key").optional_name(name::qualified, errors);
+    for toleration in request.field("tolerations").list(MAX_TOLERATIONS, errors) {
+        toleration
+            .field("key")
+            .optional_name(name::qualified, errors);
         one_of(
             toleration.value,
             &toleration.path,
@@ -108,12 +115,12 @@ fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
             &["Equal", "Exists"],
             errors,
         );
-        let value = toleration.at("value");
+        let value = toleration.field("value");
         value.optional_name(name::label_value, errors);
         if toleration.value["operator"] == "Exists" && !value.text().is_empty() {
             errors.push(value.invalid("must be empty for operator `Exists`"));
         }
-        if !toleration.at("effect").text().is_empty() {
+        if !toleration.field("effect").text().is_empty() {
             one_of(
                 toleration.value,
                 &toleration.path,
@@ -127,8 +134,8 @@ fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
 
 /// Validates the CEL selectors of a request or a DeviceClass.
 pub(super) fn check_selectors(parent: &FieldCursor<'_>, errors: &mut Errors) {
-    for selector in parent.at("selectors").list(MAX_LIST_ITEMS, errors) {
-        let expression = selector.at("cel").at("expression");
+    for selector in parent.field("selectors").list(MAX_LIST_ITEMS, errors) {
+        let expression = selector.field("cel").field("expression");
         errors.push(match expression.text() {
             "" => FieldError::required(expression.path, ""),
             text if text.len() > MAX_EXPRESSION_BYTES => {
@@ -146,14 +153,14 @@ pub(super) fn check_selectors(parent: &FieldCursor<'_>, errors: &mut Errors) {
 }
 
 pub(super) fn check_config(config: &FieldCursor<'_>, errors: &mut Errors) {
-    let opaque = config.at("opaque");
-    opaque.at("driver").name(driver_name, errors);
-    opaque.at("parameters").opaque(errors);
+    let opaque = config.field("opaque");
+    opaque.field("driver").name(driver_name, errors);
+    opaque.field("parameters").opaque(errors);
 }
 
-/// Validates the `requests` list of a constraint or configuration, which must name requests of the claim.
+/// Validates the `requests` list of a constraint or configuration. Each entry must refer to a request of the claim.
 pub(super) fn check_references(parent: &FieldCursor<'_>, spec: &Value, errors: &mut Errors) {
-    let names = parent.at("requests").list(MAX_LIST_ITEMS, errors);
+    let names = parent.field("requests").list(MAX_LIST_ITEMS, errors);
     check_unique(&names, &[], errors);
     for name in &names {
         check_reference(name, spec, errors);
@@ -170,7 +177,7 @@ pub(super) fn check_reference(name: &FieldCursor<'_>, spec: &Value, errors: &mut
             request["name"] == outer && alternatives.any(|it| it["name"] == inner)
         }
     };
-    // Bound the search. A longer list is reported as a separate error.
+    // Search at most [`MAX_LIST_ITEMS`] requests. A longer list is reported as a separate error.
     if !items(&spec["devices"]["requests"])
         .iter()
         .take(MAX_LIST_ITEMS)

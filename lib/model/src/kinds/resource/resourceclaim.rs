@@ -39,7 +39,7 @@ impl Rules for ResourceClaim {
     }
 
     fn validate_create(&self, object: &Value, errors: &mut Errors) {
-        request::check(&FieldCursor::of(object, "spec"), errors);
+        request::check(&FieldCursor::new(object, "spec"), errors);
     }
 
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {

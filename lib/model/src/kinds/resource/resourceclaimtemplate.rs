@@ -32,18 +32,18 @@ impl Rules for ResourceClaimTemplate {
     }
 
     fn validate_create(&self, object: &Value, errors: &mut Errors) {
-        let spec = FieldCursor::of(object, "spec");
-        let template_metadata = spec.at("metadata");
+        let spec = FieldCursor::new(object, "spec");
+        let template_metadata = spec.field("metadata");
         for field in template_metadata
             .value
             .as_object()
             .into_iter()
             .flat_map(|it| it.keys())
         {
-            let given = template_metadata.at(field);
+            let cursor = template_metadata.field(field);
             match field.as_str() {
-                "labels" => metadata::labels(given.value, &given.path, errors),
-                "annotations" => metadata::annotations(given.value, &given.path, errors),
+                "labels" => metadata::labels(cursor.value, &cursor.path, errors),
+                "annotations" => metadata::annotations(cursor.value, &cursor.path, errors),
                 _ => template_metadata.forbid(
                     field,
                     "only labels and annotations can be set",
@@ -51,7 +51,7 @@ impl Rules for ResourceClaimTemplate {
                 ),
             }
         }
-        request::check(&spec.at("spec"), errors);
+        request::check(&spec.field("spec"), errors);
     }
 
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {

@@ -57,24 +57,24 @@ impl Rules for ResourceSlice {
                         .iter()
                         .all(|field| it[*field] == taint[*field])
                 };
-                if let Some(since) = items(&stored["taints"])
+                if let Some(time_added) = items(&stored["taints"])
                     .iter()
                     .find(is_same_taint)
                     .and_then(|it| it.get("timeAdded"))
                 {
-                    default(meta::map_mut(taint), "timeAdded", since.clone());
+                    default(meta::map_mut(taint), "timeAdded", time_added.clone());
                 }
             }
         }
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        let spec = FieldCursor::of(object, "spec");
-        spec.at("driver").name(driver_name, errors);
-        let pool = spec.at("pool");
-        pool.at("name").name(pool_name, errors);
+        let spec = FieldCursor::new(object, "spec");
+        spec.field("driver").name(driver_name, errors);
+        let pool = spec.field("pool");
+        pool.field("name").name(pool_name, errors);
         not_negative(pool.value, &pool.path, &["generation"], errors);
-        let count = pool.at("resourceSliceCount");
+        let count = pool.field("resourceSliceCount");
         if count.value.as_i64().is_none_or(|count| count <= 0) {
             errors.push(count.invalid("must be greater than zero"));
         }
@@ -96,7 +96,7 @@ impl Rules for ResourceSlice {
             );
         }
         for set in spec
-            .at("sharedCounters")
+            .field("sharedCounters")
             .set("name", MAX_COUNTER_SETS, errors)
         {
             device::check_counters(&set, errors);
@@ -108,8 +108,8 @@ impl Rules for ResourceSlice {
             true => MAX_DEVICES,
             false => MAX_DEVICES / 2,
         };
-        for one in spec.at("devices").set("name", max_devices, errors) {
-            device::check(&one, spec.value["perDeviceNodeSelection"] == true, errors);
+        for entry in spec.field("devices").set("name", max_devices, errors) {
+            device::check(&entry, spec.value["perDeviceNodeSelection"] == true, errors);
         }
     }
 

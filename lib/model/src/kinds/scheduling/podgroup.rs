@@ -40,14 +40,14 @@ impl Rules for PodGroup {
             ("podGroupTemplateName", name::label),
         ];
         for (field, rule) in rules {
-            let given = text(&template["workload"], field);
+            let value = text(&template["workload"], field);
             let field = format!("{path}.{field}");
-            if given.is_empty() {
+            if value.is_empty() {
                 errors.push(FieldError::required(field, ""));
                 continue;
             }
-            for message in rule(given) {
-                errors.push(FieldError::invalid(field.clone(), given, message));
+            for message in rule(value) {
+                errors.push(FieldError::invalid(field.clone(), value, message));
             }
         }
     }
@@ -95,9 +95,9 @@ impl Rules for PodGroup {
 }
 
 fn display_status(status: &Value) -> &str {
-    let condition = |wanted: &str| {
+    let condition = |condition_type: &str| {
         let mut conditions = items(&status["conditions"]).iter();
-        conditions.find(|it| text(it, "type") == wanted)
+        conditions.find(|it| text(it, "type") == condition_type)
     };
     if let Some(target) = condition("DisruptionTarget").filter(|it| text(it, "status") == "True") {
         return text(target, "reason");

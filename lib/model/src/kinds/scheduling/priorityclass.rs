@@ -86,12 +86,12 @@ impl Rules for PriorityClass {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::integer("Value", "The priority of pods that name this class."),
+            Column::integer("Value", "The priority of pods that use this class."),
             Column {
                 cell_type: "boolean",
                 ..Column::text(
                     "Global-Default",
-                    "Whether this is the class of pods that specify none.",
+                    "Whether this is the default class for pods that specify none.",
                 )
             },
             Column::AGE,
@@ -114,11 +114,11 @@ impl Rules for PriorityClass {
 }
 
 fn system_class_error(name: &str, value: i64, is_default: bool) -> Option<String> {
-    let known = SYSTEM_CLASSES.iter().find(|(known, ..)| *known == name);
-    match known {
+    let system = SYSTEM_CLASSES.iter().find(|(system, ..)| *system == name);
+    match system {
         None => Some(format!("{name} is not a known system priority class")),
-        Some((_, known, _)) if *known != value => {
-            Some(format!("value of {name} PriorityClass must be {known}"))
+        Some((_, system, _)) if *system != value => {
+            Some(format!("value of {name} PriorityClass must be {system}"))
         }
         Some(_) if is_default => Some(format!(
             "globalDefault of {name} PriorityClass must be false"

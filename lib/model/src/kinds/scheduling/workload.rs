@@ -55,12 +55,16 @@ impl Rules for Workload {
         let mut seen = BTreeSet::new();
         for (index, template) in templates.iter().enumerate() {
             let path = format!("{path}[{index}]");
-            let given = text(template, "name");
-            for problem in name::label(given) {
-                errors.push(FieldError::invalid(format!("{path}.name"), given, problem));
+            let template_name = text(template, "name");
+            for problem in name::label(template_name) {
+                errors.push(FieldError::invalid(
+                    format!("{path}.name"),
+                    template_name,
+                    problem,
+                ));
             }
-            if !seen.insert(given) {
-                errors.push(FieldError::duplicate(format!("{path}.name"), given));
+            if !seen.insert(template_name) {
+                errors.push(FieldError::duplicate(format!("{path}.name"), template_name));
             }
             check_group_spec(template, &path, errors);
         }

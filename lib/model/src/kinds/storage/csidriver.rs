@@ -179,7 +179,7 @@ mod tests {
         let plain = driver(json!({}));
         assert_eq!(invalid_fields(&plain), Vec::<String>::new());
         let cells = CsiDriver.cells(&plain, jiff::Timestamp::UNIX_EPOCH);
-        let shown = json!([
+        let expected_cells = json!([
             "disks.example.com",
             true,
             false,
@@ -188,7 +188,7 @@ mod tests {
             false,
             "Persistent"
         ]);
-        assert_eq!(Value::from(cells[..7].to_vec()), shown);
+        assert_eq!(Value::from(cells[..7].to_vec()), expected_cells);
         let mut errors = Errors::new();
         let other = driver(json!({"attachRequired": false, "podInfoOnMount": true}));
         CsiDriver.validate_update(&other, &plain, &mut errors);
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn invalid_driver_reports_each_field() {
-        let wrong = driver(json!({
+        let invalid = driver(json!({
             "volumeLifecycleModes": ["Eternal"], "fsGroupPolicy": "Any",
             "tokenRequests": [{"audience": "a"}, {"audience": "a", "expirationSeconds": 5}],
             "nodeAllocatableUpdatePeriodSeconds": 1,
@@ -210,7 +210,7 @@ mod tests {
             "spec.tokenRequests[1].expirationSeconds",
             "spec.nodeAllocatableUpdatePeriodSeconds",
         ];
-        assert_eq!(invalid_fields(&wrong), expected);
+        assert_eq!(invalid_fields(&invalid), expected);
         let tokens = driver(json!({"serviceAccountTokenInSecrets": true}));
         assert_eq!(
             invalid_fields(&tokens),

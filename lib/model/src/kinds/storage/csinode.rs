@@ -34,8 +34,8 @@ struct CsiNode;
 
 impl Rules for CsiNode {
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[("spec.drivers[].topologyKeys", FieldFormat::Set)];
-        FORMS
+        const FORMATS: FieldFormats = &[("spec.drivers[].topologyKeys", FieldFormat::Set)];
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -66,8 +66,8 @@ impl Rules for CsiNode {
         }
     }
 
-    /// A driver's node ID and topology keys are immutable: the entry must be removed first. Its volume limit can
-    /// change.
+    /// A driver's node ID and topology keys are immutable: to change them, remove the driver's entry and add it again.
+    /// Its volume limit can change.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let stored = index_by(&old["spec"]["drivers"], "name");
         for driver in items(&new["spec"]["drivers"]) {

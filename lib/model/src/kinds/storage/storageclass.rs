@@ -39,7 +39,7 @@ const MAX_PARAMETERS: usize = 512;
 /// Returns true if this is a default StorageClass.
 pub fn is_default_class(class: &Value) -> bool {
     let mut annotations = DEFAULT_CLASS_ANNOTATIONS.iter();
-    annotations.any(|mark| meta::annotation(class, mark) == Some("true"))
+    annotations.any(|marker| meta::annotation(class, marker) == Some("true"))
 }
 
 struct StorageClass;
@@ -52,7 +52,7 @@ impl Rules for StorageClass {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             ("allowedTopologies", FieldFormat::Set),
             (
                 "allowedTopologies[].matchLabelExpressions",
@@ -63,7 +63,7 @@ impl Rules for StorageClass {
                 FieldFormat::Set,
             ),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -142,12 +142,12 @@ impl Rules for StorageClass {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let mark = match is_default_class(object) {
+        let marker = match is_default_class(object) {
             true => " (default)",
             false => "",
         };
         vec![
-            format!("{}{mark}", meta::name(object)).into(),
+            format!("{}{marker}", meta::name(object)).into(),
             string(object, "provisioner").into(),
             string(object, "reclaimPolicy").into(),
             string(object, "volumeBindingMode").into(),
@@ -172,8 +172,8 @@ mod tests {
         assert_eq!(errors, []);
         let now = jiff::Timestamp::UNIX_EPOCH;
         let cells = StorageClass.cells(&class, now);
-        let shown = ["c (default)", "example.com/disks", "Delete", "Immediate"];
-        assert_eq!(cells[..4], shown.map(Value::from));
+        let expected_cells = ["c (default)", "example.com/disks", "Delete", "Immediate"];
+        assert_eq!(cells[..4], expected_cells.map(Value::from));
         let mut changed = class.clone();
         changed["allowVolumeExpansion"] = true.into();
         StorageClass.validate_update(&changed, &class, &mut errors);

@@ -32,11 +32,11 @@ impl Rules for VolumeAttachment {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMS: FieldFormats = &[
+        const FORMATS: FieldFormats = &[
             ("spec.nodeName", FieldFormat::SUBDOMAIN),
             ("spec.source.persistentVolumeName", FieldFormat::SUBDOMAIN),
         ];
-        FORMS
+        FORMATS
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -46,8 +46,8 @@ impl Rules for VolumeAttachment {
             errors.push(FieldError::required("spec.nodeName", ""));
         }
         let source = &spec["source"];
-        let named = !text(source, "persistentVolumeName").is_empty();
-        match (named, !source["inlineVolumeSpec"].is_null()) {
+        let has_volume_name = !text(source, "persistentVolumeName").is_empty();
+        match (has_volume_name, !source["inlineVolumeSpec"].is_null()) {
             (false, false) => {
                 let detail =
                     "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
@@ -96,18 +96,18 @@ mod tests {
 
     #[test]
     fn attacher_node_and_source_are_required_and_immutable() {
-        let whole = json!({"metadata": {"name": "a"}, "spec": {
+        let valid = json!({"metadata": {"name": "a"}, "spec": {
             "attacher": "disks.example.com", "nodeName": "n", "source": {"persistentVolumeName": "v"}}});
         let mut errors = Errors::new();
-        VolumeAttachment.validate(&whole, &mut errors);
+        VolumeAttachment.validate(&valid, &mut errors);
         assert_eq!(errors, []);
-        let cells = VolumeAttachment.cells(&whole, jiff::Timestamp::UNIX_EPOCH);
+        let cells = VolumeAttachment.cells(&valid, jiff::Timestamp::UNIX_EPOCH);
         let shown = json!(["a", "disks.example.com", "v", "n", false]);
         assert_eq!(Value::from(cells[..5].to_vec()), shown);
-        let mut other = whole.clone();
+        let mut other = valid.clone();
         other["spec"] = json!({"attacher": "", "nodeName": "", "source": {}});
         VolumeAttachment.validate(&other, &mut errors);
-        VolumeAttachment.validate_update(&other, &whole, &mut errors);
+        VolumeAttachment.validate_update(&other, &valid, &mut errors);
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         let expected = ["spec.attacher", "spec.nodeName", "spec.source", "spec"];
         assert_eq!(fields, expected);

@@ -59,7 +59,7 @@ impl Structural {
             return Vec::new();
         }
         // CEL rules assume a structurally valid object, so these errors prevent their evaluation.
-        let blocks = |error: &FieldError| {
+        let blocks_rules = |error: &FieldError| {
             matches!(
                 error.kind,
                 FieldErrorKind::NotSupported
@@ -69,7 +69,7 @@ impl Structural {
                     | FieldErrorKind::TypeInvalid
             )
         };
-        if errors.iter().any(blocks) {
+        if errors.iter().any(blocks_rules) {
             let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to \
                        complete validation";
             errors.push(FieldError::invalid("<nil>", Value::Null, detail));
@@ -85,8 +85,8 @@ impl Structural {
         path: &str,
         errors: &mut Vec<FieldError>,
     ) {
-        // Further errors would not be listed. If the existing errors are ratcheted away below, those skipped here would
-        // be too.
+        // Stop early once there are more errors than a response can list. This is safe with ratcheting: if the
+        // collected errors are later discarded as unchanged, the skipped errors would be discarded too.
         if errors.len() > MAX_CAUSES || value.is_null() && self.nullable {
             return;
         }
@@ -101,9 +101,9 @@ impl Structural {
                 for (name, value) in map {
                     // Do not ratchet `apiVersion` and `kind`: the stored version may differ from the one that the
                     // object was written in.
-                    let visible =
+                    let can_ratchet =
                         !(path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind"));
-                    let old = old.filter(|_| visible).and_then(|old| old.get(name));
+                    let old = old.filter(|_| can_ratchet).and_then(|old| old.get(name));
                     if let Some(child) = self.child(name) {
                         child.check_at(value, old, &join(path, name), errors);
                     }
@@ -189,10 +189,10 @@ impl Structural {
                     errors.push(FieldError::required(join(path, field), "must not be empty"));
                 }
             }
-            if let Some(given) = value["metadata"]["name"].as_str() {
-                for error in name::path_segment(given) {
+            if let Some(object_name) = value["metadata"]["name"].as_str() {
+                for error in name::path_segment(object_name) {
                     let path = format!("{path}.metadata.name");
-                    errors.push(FieldError::invalid(path, given, error));
+                    errors.push(FieldError::invalid(path, object_name, error));
                 }
             }
         });
@@ -208,8 +208,9 @@ impl Structural {
                 ListType::Atomic => None,
                 ListType::Set => Some(item.clone()),
                 ListType::Map => {
-                    let of = |key: &String| Some((key.clone(), item.get(key)?.clone()));
-                    let keys: Map<String, Value> = schema.keys.iter().filter_map(of).collect();
+                    let key_entry = |key: &String| Some((key.clone(), item.get(key)?.clone()));
+                    let keys: Map<String, Value> =
+                        schema.keys.iter().filter_map(key_entry).collect();
                     Some(Value::Object(keys))
                 }
             };

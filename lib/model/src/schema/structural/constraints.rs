@@ -98,14 +98,17 @@ impl Constraints {
             ("oneOf", Junctor::One),
         ] {
             if let Some(schemas) = list(name).filter(|schemas| !schemas.is_empty()) {
-                combinations.push((junctor, schemas.iter().map(Structural::part).collect()));
+                combinations.push((
+                    junctor,
+                    schemas.iter().map(Structural::read_subschema).collect(),
+                ));
             }
         }
         if let Some(schema) = map.get("not") {
-            combinations.push((Junctor::None, vec![Structural::part(schema)]));
+            combinations.push((Junctor::None, vec![Structural::read_subschema(schema)]));
         }
         let format = text(map, "format");
-        let best = formats::is_known(text(map, "type"), format);
+        let is_known_format = formats::is_known(text(map, "type"), format);
         let pattern = text(map, "pattern");
         Some(Box::new(Constraints {
             required: strings(map, "required"),
@@ -115,7 +118,7 @@ impl Constraints {
                 .cloned()
                 .map(normalize_numbers)
                 .collect(),
-            format: if best { format } else { "" }.to_owned(),
+            format: if is_known_format { format } else { "" }.to_owned(),
             minimum: bound("minimum", "exclusiveMinimum"),
             maximum: bound("maximum", "exclusiveMaximum"),
             multiple_of: number("multipleOf"),
@@ -144,12 +147,12 @@ impl Constraints {
         match value {
             Value::Number(number) => {
                 self.check_number(number, &mut |detail| errors.push(invalid(detail)));
-                let given = number.as_f64().unwrap_or_default();
+                let actual = number.as_f64().unwrap_or_default();
                 let out_of_range = match self.format.as_str() {
-                    "int32" if !(f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&given) => {
+                    "int32" if !(f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&actual) => {
                         Some("integer")
                     }
-                    "float" if (given as f32).is_infinite() => Some("number"),
+                    "float" if (actual as f32).is_infinite() => Some("number"),
                     _ => None,
                 };
                 if let Some(kind) = out_of_range {
@@ -210,24 +213,24 @@ impl Constraints {
     }
 
     fn check_number(&self, number: &Number, report: &mut dyn FnMut(String)) {
-        let of = |number: &Number| number.as_f64().unwrap_or(f64::NAN);
-        let given = of(number);
+        let to_f64 = |number: &Number| number.as_f64().unwrap_or(f64::NAN);
+        let actual = to_f64(number);
         if let Some((min, exclusive)) = &self.minimum
-            && (given < of(min) || *exclusive && given == of(min))
+            && (actual < to_f64(min) || *exclusive && actual == to_f64(min))
         {
             let or_equal = if *exclusive { "" } else { " or equal to" };
-            report(format!("should be greater than{or_equal} {}", of(min)));
+            report(format!("should be greater than{or_equal} {}", to_f64(min)));
         }
         if let Some((max, exclusive)) = &self.maximum
-            && (given > of(max) || *exclusive && given == of(max))
+            && (actual > to_f64(max) || *exclusive && actual == to_f64(max))
         {
             let or_equal = if *exclusive { "" } else { " or equal to" };
-            report(format!("should be less than{or_equal} {}", of(max)));
+            report(format!("should be less than{or_equal} {}", to_f64(max)));
         }
         if let Some(step) = &self.multiple_of
-            && !is_integral(given / of(step))
+            && !is_integral(actual / to_f64(step))
         {
-            report(format!("should be a multiple of {}", of(step)));
+            report(format!("should be a multiple of {}", to_f64(step)));
         }
     }
 
@@ -246,7 +249,7 @@ impl Constraints {
                     all.append(&mut schema_errors);
                 } else if nearest
                     .as_ref()
-                    .is_none_or(|best| schema_errors.len() < best.len())
+                    .is_none_or(|is_known_format| schema_errors.len() < is_known_format.len())
                 {
                     nearest = Some(schema_errors);
                 }

@@ -87,14 +87,14 @@ fn object(schema: &Structural) -> Option<Shape> {
             fields.insert(escaped, Field { name, shape });
         }
     };
-    let mut size_min = 2;
+    let mut min_size = 2;
     for (name, property) in &schema.properties {
         let Some(shape) = shape(property) else {
             continue;
         };
         let required = limits.is_some_and(|limits| limits.required.contains(name));
         if required && property.default.is_none() {
-            size_min += name.len() as u64 + shape.min_serialized_size + FIELD_OVERHEAD_BYTES;
+            min_size += name.len() as u64 + shape.min_serialized_size + FIELD_OVERHEAD_BYTES;
         }
         add(name, shape);
     }
@@ -109,6 +109,6 @@ fn object(schema: &Structural) -> Option<Shape> {
         add("metadata", Shape::of(cel::ShapeKind::Object(names.into())));
     }
     let mut object = Shape::of(cel::ShapeKind::Object(fields));
-    object.min_serialized_size = size_min;
+    object.min_serialized_size = min_size;
     Some(object)
 }

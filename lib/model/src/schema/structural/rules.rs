@@ -64,13 +64,13 @@ impl Rule {
 
     /// Compiles the rule for values of this shape.
     pub fn compile(&self, shape: &Arc<Shape>) -> Compiled {
-        let own = shape.type_of();
+        let value_type = shape.type_of();
         let old = if self.optional_old {
-            Type::optional(own.clone())
+            Type::optional(value_type.clone())
         } else {
-            own.clone()
+            value_type.clone()
         };
-        let variables = [("self", own), ("oldSelf", old)];
+        let variables = [("self", value_type), ("oldSelf", old)];
         let compile = |text: &str| Program::compile(text, shape, &variables);
         let message = self.message_expression.as_str();
         Compiled {
@@ -168,8 +168,8 @@ impl RuleEvaluator<'_> {
         if let Some(rules) = &schema.rules {
             self.evaluate_all(rules, schema, new, before, path);
         }
-        let within = |own: &Structural, new: &Value, old: Option<&'a Value>| {
-            let correlated = old.map(|old| own.is_unchanged(new, old));
+        let child_state = |value_type: &Structural, new: &Value, old: Option<&'a Value>| {
+            let correlated = old.map(|old| value_type.is_unchanged(new, old));
             let unchanged = correlated.unwrap_or(before.unchanged);
             OldValue { old, unchanged }
         };
@@ -180,7 +180,7 @@ impl RuleEvaluator<'_> {
                         continue;
                     };
                     let old = before.old.and_then(|old| old.get(name));
-                    let mut before = within(child, value, old);
+                    let mut before = child_state(child, value, old);
                     // Do not ratchet `apiVersion` and `kind`: the stored version may differ from the one that the
                     // object was written in.
                     before.unchanged &=
@@ -199,7 +199,7 @@ impl RuleEvaluator<'_> {
                 };
                 let old_items = schema.old_items(before.old);
                 for (index, item) in list.iter().enumerate() {
-                    let before = within(items, item, old_items.get(item));
+                    let before = child_state(items, item, old_items.get(item));
                     self.evaluate_value(items, item, before, &format!("{path}[{index}]"));
                 }
             }
@@ -315,14 +315,15 @@ impl RuleEvaluator<'_> {
         let rendered = context.message.and_then(|program| {
             let meter = Meter::new(MAX_RULE_COST);
             let rendered = variables().and_then(|variables| program.evaluate(variables, &meter));
-            // A message expression is charged even if it fails.
+            // The cost of a message expression counts against the budget even if its evaluation fails.
             let within_budget = self.spend(&meter);
             let text = match rendered {
                 Ok(Found::String(text)) if within_budget => text.trim().to_owned(),
                 _ => return None,
             };
-            let fits = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
-            fits.then_some(text)
+            let is_valid =
+                !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
+            is_valid.then_some(text)
         });
         let detail = match rendered {
             Some(rendered) => rendered,
@@ -342,7 +343,7 @@ impl RuleEvaluator<'_> {
     /// Deducts the cost from the budget. Returns false, and stops further evaluation, once the budget is exhausted.
     fn spend(&mut self, meter: &Meter) -> bool {
         match self.budget.checked_sub(meter.cost()) {
-            Some(left) => self.budget = left,
+            Some(remaining) => self.budget = remaining,
             None => self.stopped = true,
         }
         self.steps = self.steps.saturating_add(meter.steps().max(1));
@@ -361,15 +362,15 @@ struct RuleContext<'a> {
 
 impl RuleContext<'_> {
     fn error(&self, value: &Value, path: &str, detail: String) -> FieldError {
-        let below = field_path(&self.rule.field_path, self.schema).unwrap_or_default();
-        let path = match (path, below.as_str()) {
+        let relative_path = field_path(&self.rule.field_path, self.schema).unwrap_or_default();
+        let path = match (path, relative_path.as_str()) {
             ("", "") => "<nil>".to_owned(),
             (path, "") => path.to_owned(),
-            (path, below) => join(path, below),
+            (path, relative_path) => join(path, relative_path),
         };
         let omitted = matches!(value, Value::Object(_) | Value::Array(_));
-        let shown = if omitted { Value::Null } else { value.clone() };
-        let mut error = FieldError::invalid(path, shown, detail);
+        let reported_value = if omitted { Value::Null } else { value.clone() };
+        let mut error = FieldError::invalid(path, reported_value, detail);
         error.kind = self.rule.reason;
         if self.rule.reason == FieldErrorKind::Duplicate {
             error.detail.clear();
@@ -382,7 +383,7 @@ impl RuleContext<'_> {
 /// Converts a rule's `fieldPath` (`.spec.host` or `['a.b']`) to the path syntax of field errors. Fails if the path is
 /// malformed or not in the schema.
 pub(crate) fn field_path(path: &str, schema: &Structural) -> Result<String, String> {
-    let mut written = String::new();
+    let mut converted = String::new();
     let mut schema = schema;
     let mut rest = path;
     while !rest.is_empty() {
@@ -391,18 +392,18 @@ pub(crate) fn field_path(path: &str, schema: &Structural) -> Result<String, Stri
             let (name, after) = after.split_at(end);
             (name.to_owned(), after)
         } else if let Some(after) = rest.strip_prefix('[') {
-            quoted(after)?
+            parse_quoted(after)?
         } else {
             return Err(format!("expected [ or . but got: {rest}"));
         };
         if name.is_empty() {
             return Err("unexpected end of JSON path".to_owned());
         }
-        let named = !schema.properties.is_empty();
-        written = match named {
-            true if written.is_empty() => name.clone(),
-            true => format!("{written}.{name}"),
-            false => format!("{written}[{name}]"),
+        let has_properties = !schema.properties.is_empty();
+        converted = match has_properties {
+            true if converted.is_empty() => name.clone(),
+            true => format!("{converted}.{name}"),
+            false => format!("{converted}[{name}]"),
         };
         schema = match schema.child(&name) {
             Some(child) => child,
@@ -410,18 +411,18 @@ pub(crate) fn field_path(path: &str, schema: &Structural) -> Result<String, Stri
         };
         rest = after;
     }
-    Ok(written)
+    Ok(converted)
 }
 
 /// Parses `'name']` and returns the name and the rest of the input.
-fn quoted(text: &str) -> Result<(String, &str), String> {
+fn parse_quoted(text: &str) -> Result<(String, &str), String> {
     let inner = text
         .strip_prefix('\'')
         .ok_or_else(|| format!("expected single quoted string but got {text}"))?;
     let mut name = String::new();
-    let mut letters = inner.char_indices();
-    while let Some((at, letter)) = letters.next() {
-        match letter {
+    let mut characters = inner.char_indices();
+    while let Some((at, character)) = characters.next() {
+        match character {
             '\'' => {
                 let after = inner[at + 1..].strip_prefix(']');
                 return match after {
@@ -429,11 +430,11 @@ fn quoted(text: &str) -> Result<(String, &str), String> {
                     None => Err(format!("expected ] but got {}", &inner[at + 1..])),
                 };
             }
-            '\\' => match letters.next() {
+            '\\' => match characters.next() {
                 Some((_, escaped @ ('\'' | '\\'))) => name.push(escaped),
                 _ => return Err("invalid string literal".to_owned()),
             },
-            _ => name.push(letter),
+            _ => name.push(character),
         }
     }
     Err("unexpected end of JSON path".to_owned())

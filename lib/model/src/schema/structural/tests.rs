@@ -201,7 +201,7 @@ fn cel_rules_are_enforced() {
              existing errors to complete validation"
         ]
     );
-    // A rule that reads a missing field names it in the error.
+    // If a rule reads a missing field, the error includes the field's name.
     assert_eq!(
         messages(&schema, &json!({"spec": {"least": 1}}), None),
         [
@@ -225,20 +225,20 @@ fn status_is_validated_against_the_status_schema() {
 #[test]
 fn field_path_must_exist_in_the_schema() {
     let schema = schema();
-    for (path, written) in [
+    for (path, expected) in [
         (".spec.host", "spec.host"),
         (".spec.labels['a.b']", "spec.labels[a.b]"),
         ("['spec'].host", "spec.host"),
     ] {
-        assert_eq!(field_path(path, &schema).as_deref(), Ok(written));
+        assert_eq!(field_path(path, &schema).as_deref(), Ok(expected));
     }
-    for wrong in [
+    for invalid in [
         "spec",
         ".spec.x",
         ".spec.labels[a]",
         ".spec.",
         ".spec['host",
     ] {
-        assert!(field_path(wrong, &schema).is_err(), "{wrong}");
+        assert!(field_path(invalid, &schema).is_err(), "{invalid}");
     }
 }

@@ -28,14 +28,14 @@ const MAX_VALUE_EXPRESSION_BYTES: usize = 5 * 1024;
 
 /// Validates the fields that validating and mutating policies share. Returns the CEL environment and the variable types
 /// for their expressions.
-fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> (Declarations, VariableTypes) {
+fn policy(spec: &Value, is_mutating: bool, errors: &mut Errors) -> (Declarations, VariableTypes) {
     one_of(spec, "spec", "failurePolicy", &FAILURE_POLICIES, errors);
-    let known = Declarations {
+    let declarations = Declarations {
         params: !spec["paramKind"].is_null(),
         authorizer: true,
-        patch_types: makes,
+        patch_types: is_mutating,
     };
-    if known.params {
+    if declarations.params {
         param_kind(&spec["paramKind"], errors);
     }
     let constraints = &spec["matchConstraints"];
@@ -52,54 +52,54 @@ fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> (Declarations, Vari
     let path = "spec.matchConditions";
     let mut all = VariableTypes::default();
     for variable in variables {
-        all.add(known, variable);
+        all.add(declarations, variable);
     }
-    conditions(&spec["matchConditions"], known, &all, path, errors);
+    conditions(&spec["matchConditions"], declarations, &all, path, errors);
     let mut earlier = VariableTypes::default();
     let mut names = BTreeSet::new();
     for (index, variable) in variables.iter().enumerate() {
         let path = format!("spec.variables[{index}]");
-        let given = text(variable, "name");
+        let input = text(variable, "name");
         let field_path = format!("{path}.name");
-        if given.is_empty() {
+        if input.is_empty() {
             errors.push(FieldError::required(field_path, "name is not specified"));
-        } else if !is_identifier(given) {
+        } else if !is_identifier(input) {
             let detail = "name is not a valid CEL identifier";
-            errors.push(FieldError::invalid(field_path, given, detail));
-        } else if !names.insert(given) {
-            errors.push(FieldError::duplicate(field_path, given));
+            errors.push(FieldError::invalid(field_path, input, detail));
+        } else if !names.insert(input) {
+            errors.push(FieldError::duplicate(field_path, input));
         }
         // A variable can refer only to the variables before it.
         let expression = Expression {
-            optional_one_of: known,
+            declarations,
             variables: &earlier,
-            wanted: ExpectedType::Any,
+            expected_type: ExpectedType::Any,
         };
-        let missing = "expression is not specified";
-        expression.check(variable, "expression", &path, missing, errors);
-        earlier.add(known, variable);
+        let required_detail = "expression is not specified";
+        expression.check(variable, "expression", &path, required_detail, errors);
+        earlier.add(declarations, variable);
     }
-    (known, all)
+    (declarations, all)
 }
 
 fn is_identifier(text: &str) -> bool {
-    let word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
-    text.chars().all(word) && !text.starts_with(|first: char| first.is_ascii_digit())
+    let is_word_character = |character: char| character.is_ascii_alphanumeric() || character == '_';
+    text.chars().all(is_word_character) && !text.starts_with(|first: char| first.is_ascii_digit())
 }
 
 fn param_kind(kind: &Value, errors: &mut Errors) {
     let path = "spec.paramKind";
-    let given = text(kind, "apiVersion");
+    let input = text(kind, "apiVersion");
     let field_path = format!("{path}.apiVersion");
-    let (group, version) = given.split_once('/').unwrap_or(("", given));
-    if given.is_empty() {
+    let (group, version) = input.split_once('/').unwrap_or(("", input));
+    if input.is_empty() {
         errors.push(FieldError::required(field_path, ""));
     } else if version.contains('/') {
-        let detail = format!("unexpected GroupVersion string: {given}");
-        errors.push(FieldError::invalid(field_path, given, detail));
+        let detail = format!("unexpected GroupVersion string: {input}");
+        errors.push(FieldError::invalid(field_path, input, detail));
     } else if version.is_empty() {
         let detail = "version must be specified";
-        errors.push(FieldError::invalid(field_path, given, detail));
+        errors.push(FieldError::invalid(field_path, input, detail));
     } else {
         let messages = match group {
             "" => Vec::new(),
@@ -112,22 +112,22 @@ fn param_kind(kind: &Value, errors: &mut Errors) {
             }
         }
     }
-    let given = text(kind, "kind");
-    let messages = name::label_1035(&given.to_lowercase());
-    if given.is_empty() {
+    let input = text(kind, "kind");
+    let messages = name::label_1035(&input.to_lowercase());
+    if input.is_empty() {
         errors.push(FieldError::required(format!("{path}.kind"), ""));
     } else if !messages.is_empty() {
         let detail = format!(
             "may have mixed case, but should otherwise match: {}",
             messages.join(",")
         );
-        errors.push(FieldError::invalid(format!("{path}.kind"), given, detail));
+        errors.push(FieldError::invalid(format!("{path}.kind"), input, detail));
     }
 }
 
 pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
-    let (known, variables) = policy(spec, false, errors);
+    let (declarations, variables) = policy(spec, false, errors);
     let (validations, annotations) = (
         items(&spec["validations"]),
         items(&spec["auditAnnotations"]),
@@ -138,19 +138,19 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
             errors.push(FieldError::required(field, detail));
         }
     }
-    let expression = |known, wanted| Expression {
-        optional_one_of: known,
+    let expression = |declarations, expected_type| Expression {
+        declarations,
         variables: &variables,
-        wanted,
+        expected_type,
     };
     for (index, validation) in validations.iter().enumerate() {
         let path = format!("spec.validations[{index}]");
-        let missing = "expression is not specified";
-        expression(known, ExpectedType::Bool).check(
+        let required_detail = "expression is not specified";
+        expression(declarations, ExpectedType::Bool).check(
             validation,
             "expression",
             &path,
-            missing,
+            required_detail,
             errors,
         );
         let (message, message_expression) = (
@@ -164,11 +164,11 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
             );
             errors.push(FieldError::invalid(field_path, message_expression, detail));
         } else if !message_expression.is_empty() {
-            let known = Declarations {
+            let declarations = Declarations {
                 authorizer: false,
-                ..known
+                ..declarations
             };
-            let expression = expression(known, ExpectedType::Text);
+            let expression = expression(declarations, ExpectedType::Text);
             expression.check(validation, "messageExpression", &path, "", errors);
         }
         let field_path = format!("{path}.message");
@@ -183,8 +183,8 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
     }
     if annotations.len() > MAX_AUDIT_ANNOTATIONS {
         let detail = format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations");
-        let given = spec["auditAnnotations"].clone();
-        errors.push(FieldError::invalid("spec.auditAnnotations", given, detail));
+        let input = spec["auditAnnotations"].clone();
+        errors.push(FieldError::invalid("spec.auditAnnotations", input, detail));
     }
     let mut keys = BTreeSet::new();
     for (index, annotation) in annotations.iter().enumerate() {
@@ -210,15 +210,21 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
             ));
             continue;
         }
-        let missing = "valueExpression is not specified";
-        let expression = expression(known, ExpectedType::TextOrNull);
-        expression.check(annotation, "valueExpression", &path, missing, errors);
+        let required_detail = "valueExpression is not specified";
+        let expression = expression(declarations, ExpectedType::TextOrNull);
+        expression.check(
+            annotation,
+            "valueExpression",
+            &path,
+            required_detail,
+            errors,
+        );
     }
 }
 
 pub(crate) fn mutating_policy(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
-    let (known, variables) = policy(spec, true, errors);
+    let (declarations, variables) = policy(spec, true, errors);
     check_mutable_operations(&spec["matchConstraints"], "spec.matchConstraints", errors);
     let mutations = items(&spec["mutations"]);
     if mutations.is_empty() {
@@ -229,7 +235,7 @@ pub(crate) fn mutating_policy(object: &Value, errors: &mut Errors) {
         let path = format!("spec.mutations[{index}]");
         one_of(mutation, &path, "patchType", &PATCH_TYPES, errors);
         let patch_type = text(mutation, "patchType");
-        let (field, other, wanted) = match patch_type {
+        let (field, other, expected_type) = match patch_type {
             "JSONPatch" => ("jsonPatch", "applyConfiguration", ExpectedType::Patch),
             "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", ExpectedType::Object),
             _ => continue,
@@ -239,19 +245,19 @@ pub(crate) fn mutating_policy(object: &Value, errors: &mut Errors) {
             errors.push(FieldError::required(format!("{path}.{field}"), detail));
         } else {
             let expression = Expression {
-                optional_one_of: known,
+                declarations,
                 variables: &variables,
-                wanted,
+                expected_type,
             };
             let path = format!("{path}.{field}");
             expression.check(&mutation[field], "expression", &path, "", errors);
         }
         if !mutation[other].is_null() {
             let detail = format!("must not be specified when patchType is {patch_type}");
-            let given = format!("{{{other}}}");
+            let input = format!("{{{other}}}");
             errors.push(FieldError::invalid(
                 format!("{path}.{other}"),
-                given,
+                input,
                 detail,
             ));
         }
@@ -263,7 +269,10 @@ pub(crate) fn mutating_policy(object: &Value, errors: &mut Errors) {
 fn check_mutable_operations(resources: &Value, path: &str, errors: &mut Errors) {
     for rule in items(&resources["resourceRules"]) {
         for operation in items(&rule["operations"]) {
-            if !MUTABLE_OPERATIONS.iter().any(|known| operation == known) {
+            if !MUTABLE_OPERATIONS
+                .iter()
+                .any(|declarations| operation == declarations)
+            {
                 let path = format!("{path}.resourceRules.operations");
                 errors.push(FieldError::not_supported(
                     path,
@@ -301,12 +310,12 @@ fn param_ref(reference: &Value, errors: &mut Errors) {
         return;
     }
     let path = "spec.paramRef";
-    let given = text(reference, "name");
+    let input = text(reference, "name");
     let selector = &reference["selector"];
-    for reason in name::path_segment(given) {
-        errors.push(FieldError::invalid(format!("{path}.name"), given, reason));
+    for reason in name::path_segment(input) {
+        errors.push(FieldError::invalid(format!("{path}.name"), input, reason));
     }
-    match (given.is_empty(), selector.is_null()) {
+    match (input.is_empty(), selector.is_null()) {
         (true, true) => {
             let detail = "one of name or selector must be specified";
             errors.push(FieldError::required(path, detail));
@@ -326,9 +335,9 @@ fn param_ref(reference: &Value, errors: &mut Errors) {
 
 /// Validates the `validationActions` of a binding.
 pub(crate) fn actions(spec: &Value, errors: &mut Errors) {
-    let (path, given) = ("spec.validationActions", &spec["validationActions"]);
+    let (path, input) = ("spec.validationActions", &spec["validationActions"]);
     let mut seen = BTreeSet::new();
-    for (index, action) in items(given).iter().enumerate() {
+    for (index, action) in items(input).iter().enumerate() {
         let path = format!("{path}[{index}]");
         let action = action.as_str().unwrap_or_default();
         if !ACTIONS.contains(&action) {
@@ -341,7 +350,7 @@ pub(crate) fn actions(spec: &Value, errors: &mut Errors) {
     if seen.contains("Deny") && seen.contains("Warn") {
         let detail = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
                    response and headers serves no purpose)";
-        errors.push(FieldError::invalid(path, given.clone(), detail));
+        errors.push(FieldError::invalid(path, input.clone(), detail));
     }
     if seen.is_empty() {
         let detail = "at least one validation action is required";

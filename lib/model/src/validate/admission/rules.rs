@@ -16,7 +16,7 @@ pub(super) fn rule(rule: &Value, path: &str, errors: &mut Errors) {
     let operations = items(&rule["operations"]);
     check_wildcard_list(rule, path, "operations", "operations", errors);
     for (index, operation) in operations.iter().enumerate() {
-        if !OPERATIONS.iter().any(|known| operation == known) {
+        if !OPERATIONS.iter().any(|supported| operation == supported) {
             let path = format!("{path}.operations[{index}]");
             errors.push(FieldError::not_supported(
                 path,
@@ -38,12 +38,12 @@ pub(super) fn rule(rule: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// Checks that a list is not empty and that a `*` entry is its only entry.
-fn check_wildcard_list(rule: &Value, path: &str, field: &str, what: &str, errors: &mut Errors) {
+fn check_wildcard_list(rule: &Value, path: &str, field: &str, noun: &str, errors: &mut Errors) {
     let (all, path) = (items(&rule[field]), format!("{path}.{field}"));
     if all.is_empty() {
         errors.push(FieldError::required(path, ""));
-    } else if all.len() > 1 && all.iter().any(|one| one == "*") {
-        let detail = format!("if '*' is present, must not specify other {what}");
+    } else if all.len() > 1 && all.iter().any(|entry| entry == "*") {
+        let detail = format!("if '*' is present, must not specify other {noun}");
         errors.push(FieldError::invalid(path, rule[field].clone(), detail));
     }
 }
@@ -51,42 +51,46 @@ fn check_wildcard_list(rule: &Value, path: &str, field: &str, what: &str, errors
 fn resources(list: &Value, path: &str, errors: &mut Errors) {
     let all: Vec<&str> = items(list)
         .iter()
-        .map(|one| one.as_str().unwrap_or_default())
+        .map(|entry| entry.as_str().unwrap_or_default())
         .collect();
     if all.is_empty() {
         errors.push(FieldError::required(path, ""));
     }
     // Track the `resource/*` and `*/subresource` wildcards.
     let (mut wildcard_resources, mut wildcard_subresources) = (BTreeSet::new(), BTreeSet::new());
-    for (index, one) in all.iter().enumerate() {
+    for (index, entry) in all.iter().enumerate() {
         let path = format!("{path}[{index}]");
-        if one.is_empty() {
+        if entry.is_empty() {
             errors.push(FieldError::required(path, ""));
             continue;
         }
-        let Some((resource, part)) = one.split_once('/') else {
+        let Some((resource, subresource)) = entry.split_once('/') else {
             continue;
         };
         if wildcard_resources.contains(resource) {
-            let detail = format!("if '{resource}/*' is present, must not specify {one}");
-            errors.push(FieldError::invalid(path.as_str(), *one, detail));
+            let detail = format!("if '{resource}/*' is present, must not specify {entry}");
+            errors.push(FieldError::invalid(path.as_str(), *entry, detail));
         }
-        if wildcard_subresources.contains(part) {
-            let detail = format!("if '*/{part}' is present, must not specify {one}");
-            errors.push(FieldError::invalid(path.as_str(), *one, detail));
+        if wildcard_subresources.contains(subresource) {
+            let detail = format!("if '*/{subresource}' is present, must not specify {entry}");
+            errors.push(FieldError::invalid(path.as_str(), *entry, detail));
         }
-        if part == "*" {
+        if subresource == "*" {
             wildcard_resources.insert(resource);
         }
         if resource == "*" {
-            wildcard_subresources.insert(part);
+            wildcard_subresources.insert(subresource);
         }
     }
     if all.len() > 1 && all.contains(&"*/*") {
         let detail = "if '*/*' is present, must not specify other resources";
         errors.push(FieldError::invalid(path, list.clone(), detail));
     }
-    if all.contains(&"*") && all.iter().any(|one| *one != "*" && !one.contains('/')) {
+    if all.contains(&"*")
+        && all
+            .iter()
+            .any(|entry| *entry != "*" && !entry.contains('/'))
+    {
         let detail = "if '*' is present, must not specify other resources without subresources";
         errors.push(FieldError::invalid(path, list.clone(), detail));
     }
@@ -109,14 +113,14 @@ pub(super) fn match_resources(resources: &Value, path: &str, errors: &mut Errors
 
 fn resource_names(names: &Value, path: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
-    for (index, given) in items(names).iter().enumerate() {
-        let given = given.as_str().unwrap_or_default();
+    for (index, resource_name) in items(names).iter().enumerate() {
+        let resource_name = resource_name.as_str().unwrap_or_default();
         let path = format!("{path}.resourceNames[{index}]");
-        for message in name::path_segment(given) {
-            errors.push(FieldError::invalid(path.as_str(), given, message));
+        for message in name::path_segment(resource_name) {
+            errors.push(FieldError::invalid(path.as_str(), resource_name, message));
         }
-        if !seen.insert(given) {
-            errors.push(FieldError::duplicate(path, given));
+        if !seen.insert(resource_name) {
+            errors.push(FieldError::duplicate(path, resource_name));
         }
     }
 }

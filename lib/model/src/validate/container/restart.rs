@@ -13,10 +13,10 @@ const RESTART_ALL: &str = "RestartAllContainers";
 
 /// Validates the `restartPolicy` and `restartPolicyRules` of a container in the pod's `list`.
 pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
-    let own = text(container, "restartPolicy");
+    let declared = text(container, "restartPolicy");
     let rules = items(&container["restartPolicyRules"]);
     let field = format!("{path}.restartPolicy");
-    if own.is_empty() {
+    if declared.is_empty() {
         if !rules.is_empty() {
             let detail = "must specify restartPolicy when restart rules are used";
             errors.push(FieldError::required(field, detail));
@@ -30,7 +30,7 @@ pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
         let supported = ["Always", "Never", "OnFailure"];
         one_of(container, path, "restartPolicy", &supported, errors);
     }
-    if list == "initContainers" && own != "Always" {
+    if list == "initContainers" && declared != "Always" {
         for field in [
             "lifecycle",
             "livenessProbe",
@@ -78,12 +78,12 @@ pub fn may_restart(spec: &Value, name: &str, exit_code: i64) -> bool {
     if rules.any(|rule| rule["action"] == RESTART_ALL) {
         return true;
     }
-    let own = all().find(|it| it["name"] == name).unwrap_or(&Value::Null);
+    let declared = all().find(|it| it["name"] == name).unwrap_or(&Value::Null);
     let rule_matches = |rule: &Value| {
         let codes = &rule["exitCodes"];
         items(&codes["values"]).contains(&exit_code.into()) == (codes["operator"] == "In")
     };
-    let by_policy = match own["restartPolicy"]
+    let by_policy = match declared["restartPolicy"]
         .as_str()
         .or(spec["restartPolicy"].as_str())
     {
@@ -91,5 +91,8 @@ pub fn may_restart(spec: &Value, name: &str, exit_code: i64) -> bool {
         Some("OnFailure") => exit_code != 0,
         _ => true,
     };
-    by_policy || items(&own["restartPolicyRules"]).iter().any(rule_matches)
+    by_policy
+        || items(&declared["restartPolicyRules"])
+            .iter()
+            .any(rule_matches)
 }

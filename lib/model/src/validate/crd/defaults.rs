@@ -24,7 +24,7 @@ pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
 
 fn check_default(schema: &Value, path: &str, errors: &mut Errors) {
     let default = &schema["default"];
-    let structural = Structural::part(schema);
+    let structural = Structural::read_subschema(schema);
     let mut pruned = default.clone();
     if !structural.prune(&mut pruned).is_empty() {
         let detail = "must not have unknown fields";
@@ -34,12 +34,12 @@ fn check_default(schema: &Value, path: &str, errors: &mut Errors) {
     let mut found = Errors::new();
     structural.check(default, None, Part::Whole, &mut found);
     errors.extend(found.into_iter().map(|error| {
-        let below = match error.field.as_str() {
+        let full_path = match error.field.as_str() {
             "" | "<nil>" => path.to_owned(),
             field => format!("{path}.{field}"),
         };
         FieldError {
-            field: below,
+            field: full_path,
             ..error
         }
     }));

@@ -23,11 +23,11 @@ const FORMATS: [&str; 8] = [
 const MAX_SELECTABLE_FIELDS: usize = 8;
 
 /// Checks that a JSON path starts with `.`, and returns true if it does.
-fn check_simple_path(given: &str, path: &str, errors: &mut Errors) -> bool {
-    let is_valid = given.starts_with('.');
+fn check_simple_path(json_path: &str, path: &str, errors: &mut Errors) -> bool {
+    let is_valid = json_path.starts_with('.');
     if !is_valid {
         let detail = "must be a simple json path starting with .";
-        errors.push(FieldError::invalid(path, given, detail));
+        errors.push(FieldError::invalid(path, json_path, detail));
     }
     is_valid
 }
@@ -36,7 +36,7 @@ pub fn scale(scale: &Value, path: &str, errors: &mut Errors) {
     if !scale.is_object() {
         return;
     }
-    for (field, required, under, detail) in [
+    for (field, required, prefixes, detail) in [
         (
             "specReplicasPath",
             true,
@@ -56,40 +56,40 @@ pub fn scale(scale: &Value, path: &str, errors: &mut Errors) {
             "should be a json path under either .spec or .status",
         ),
     ] {
-        let (given, path) = (text(scale, field), format!("{path}.scale.{field}"));
-        if given.is_empty() {
+        let (json_path, path) = (text(scale, field), format!("{path}.scale.{field}"));
+        if json_path.is_empty() {
             if required {
                 errors.push(FieldError::required(path, ""));
             }
-        } else if check_simple_path(given, &path, errors)
-            && !under.iter().any(|it| given.starts_with(it))
+        } else if check_simple_path(json_path, &path, errors)
+            && !prefixes.iter().any(|it| json_path.starts_with(it))
         {
-            errors.push(FieldError::invalid(path, given, detail));
+            errors.push(FieldError::invalid(path, json_path, detail));
         }
     }
 }
 
 pub fn columns(columns: &Value, path: &str, errors: &mut Errors) {
     for (index, column) in items(columns).iter().enumerate() {
-        let at = |field: &str| format!("{path}[{index}].{field}");
+        let field_at = |field: &str| format!("{path}[{index}].{field}");
         if text(column, "name").is_empty() {
-            errors.push(FieldError::required(at("name"), ""));
+            errors.push(FieldError::required(field_at("name"), ""));
         }
         let (kind, format) = (text(column, "type"), text(column, "format"));
         let detail = format!("must be one of {}", TYPES.join(","));
         if kind.is_empty() {
-            errors.push(FieldError::required(at("type"), detail));
+            errors.push(FieldError::required(field_at("type"), detail));
         } else if !TYPES.contains(&kind) {
-            errors.push(FieldError::invalid(at("type"), kind, detail));
+            errors.push(FieldError::invalid(field_at("type"), kind, detail));
         }
         if !format.is_empty() && !FORMATS.contains(&format) {
             let detail = format!("must be one of {}", FORMATS.join(","));
-            errors.push(FieldError::invalid(at("format"), format, detail));
+            errors.push(FieldError::invalid(field_at("format"), format, detail));
         }
         match text(column, "jsonPath") {
-            "" => errors.push(FieldError::required(at("JSONPath"), "")),
-            given => {
-                check_simple_path(given, &at("JSONPath"), errors);
+            "" => errors.push(FieldError::required(field_at("JSONPath"), "")),
+            json_path => {
+                check_simple_path(json_path, &field_at("JSONPath"), errors);
             }
         }
     }
@@ -103,36 +103,36 @@ pub fn selectable(fields: &Value, schema: &Value, path: &str, errors: &mut Error
     let schema = Structural::read(schema);
     let mut seen = BTreeSet::new();
     for (index, field) in fields.iter().enumerate() {
-        let (given, path) = (text(field, "jsonPath"), format!("{path}[{index}].jsonPath"));
-        if given.is_empty() {
+        let (json_path, path) = (text(field, "jsonPath"), format!("{path}[{index}].jsonPath"));
+        if json_path.is_empty() {
             errors.push(FieldError::required(path, ""));
             continue;
         }
-        let found = match given.contains('[') {
+        let found = match json_path.contains('[') {
             true => Err("array notation is not allowed".to_owned()),
-            false => field_path(given, &schema),
+            false => field_path(json_path, &schema),
         };
         if let Err(detail) = found {
             let detail = format!("is an invalid path: {detail}");
-            errors.push(FieldError::invalid(path, given, detail));
+            errors.push(FieldError::invalid(path, json_path, detail));
             continue;
         }
-        let names: Vec<&str> = given.split('.').skip(1).collect();
+        let names: Vec<&str> = json_path.split('.').skip(1).collect();
         if names.first() == Some(&"metadata") {
             let detail = "must not point to fields in metadata";
-            errors.push(FieldError::invalid(path.clone(), given, detail));
+            errors.push(FieldError::invalid(path.clone(), json_path, detail));
         }
-        let form = schema.at(&names).map(|schema| schema.schema_type);
+        let schema_type = schema.at(&names).map(|schema| schema.schema_type);
         if !matches!(
-            form,
+            schema_type,
             Some(SchemaType::String | SchemaType::Boolean | SchemaType::Integer)
         ) {
             let detail = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats \
                        are allowed.";
-            errors.push(FieldError::invalid(path.clone(), given, detail));
+            errors.push(FieldError::invalid(path.clone(), json_path, detail));
         }
-        if !seen.insert(given) {
-            errors.push(FieldError::duplicate(path, given));
+        if !seen.insert(json_path) {
+            errors.push(FieldError::duplicate(path, json_path));
         }
     }
     if seen.len() > MAX_SELECTABLE_FIELDS {

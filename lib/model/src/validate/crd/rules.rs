@@ -29,42 +29,52 @@ pub fn check_rule_fields(schema: &Value, path: &str, errors: &mut Errors) {
         .iter()
         .enumerate()
     {
-        let at = |field: &str| format!("{path}.x-kubernetes-validations[{index}].{field}");
-        let lines = |text: &str| text.contains(['\n', '\r']);
-        let (written, message) = (text(rule, "rule").trim(), text(rule, "message"));
-        if written.is_empty() {
-            errors.push(FieldError::required(at("rule"), "rule is not specified"));
+        let rule_field = |field: &str| format!("{path}.x-kubernetes-validations[{index}].{field}");
+        let has_line_breaks = |text: &str| text.contains(['\n', '\r']);
+        let (source, message) = (text(rule, "rule").trim(), text(rule, "message"));
+        if source.is_empty() {
+            errors.push(FieldError::required(
+                rule_field("rule"),
+                "rule is not specified",
+            ));
         } else if !message.is_empty() && message.trim().is_empty() {
             let detail = "must be non-empty if specified";
-            errors.push(FieldError::invalid(at("message"), message, detail));
-        } else if lines(message.trim()) {
+            errors.push(FieldError::invalid(rule_field("message"), message, detail));
+        } else if has_line_breaks(message.trim()) {
             let detail = "must not contain line breaks";
-            errors.push(FieldError::invalid(at("message"), message, detail));
-        } else if lines(written) && message.is_empty() {
+            errors.push(FieldError::invalid(rule_field("message"), message, detail));
+        } else if has_line_breaks(source) && message.is_empty() {
             let detail = "message must be specified if rule contains line breaks";
-            errors.push(FieldError::required(at("message"), detail));
+            errors.push(FieldError::required(rule_field("message"), detail));
         }
         let expression = text(rule, "messageExpression");
         if !expression.is_empty() && expression.trim().is_empty() {
             let detail = "messageExpression must be non-empty if specified";
-            errors.push(FieldError::required(at("messageExpression"), detail));
+            errors.push(FieldError::required(
+                rule_field("messageExpression"),
+                detail,
+            ));
         }
         if let Some(reason) = rule["reason"].as_str().filter(|it| !REASONS.contains(it)) {
-            errors.push(FieldError::not_supported(at("reason"), reason, &REASONS));
+            errors.push(FieldError::not_supported(
+                rule_field("reason"),
+                reason,
+                &REASONS,
+            ));
         }
         let field = text(rule, "fieldPath");
         let detail = if field.is_empty() {
             continue;
         } else if field.trim().is_empty() {
             "must be non-empty if specified"
-        } else if lines(field) {
+        } else if has_line_breaks(field) {
             "must not contain line breaks"
-        } else if field_path(field.trim(), &Structural::part(schema)).is_err() {
+        } else if field_path(field.trim(), &Structural::read_subschema(schema)).is_err() {
             "must be a valid path"
         } else {
             continue;
         };
-        errors.push(FieldError::invalid(at("fieldPath"), field, detail));
+        errors.push(FieldError::invalid(rule_field("fieldPath"), field, detail));
     }
 }
 
@@ -79,13 +89,16 @@ pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
     };
     costs.schema(schema, &root, position, errors);
     if costs.total > MAX_ESTIMATED_TOTAL_COST {
-        costs.each.sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
-        for (_, rule) in costs.each.into_iter().take(MAX_REPORTED_RULES) {
+        costs
+            .rule_costs
+            .sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
+        for (_, rule) in costs.rule_costs.into_iter().take(MAX_REPORTED_RULES) {
             let detail = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
             errors.push(FieldError::forbidden(rule, detail));
         }
-        let what = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
-        let detail = exceeds(what, costs.total, MAX_ESTIMATED_TOTAL_COST);
+        let subject =
+            "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
+        let detail = budget_exceeded_message(subject, costs.total, MAX_ESTIMATED_TOTAL_COST);
         errors.push(FieldError::forbidden(path, detail));
     }
 }
@@ -103,41 +116,42 @@ struct SchemaPosition {
 #[derive(Default)]
 struct Costs {
     total: u64,
-    each: Vec<(u64, String)>,
+    rule_costs: Vec<(u64, String)>,
 }
 
 impl Costs {
     fn schema(
         &mut self,
         schema: &Value,
-        own: &Structural,
+        structural: &Structural,
         position: SchemaPosition,
         errors: &mut Errors,
     ) {
-        self.rules(schema, own, &position, errors);
-        let within = |field: &str, cardinality: Option<u64>, uncorrelatable: Option<&String>| {
-            SchemaPosition {
-                path: format!("{}.{field}", position.path),
-                cardinality: position
-                    .cardinality
-                    .zip(cardinality)
-                    .map(|(outer, inner)| outer.saturating_mul(inner)),
-                uncorrelatable: position.uncorrelatable.clone().or(uncorrelatable.cloned()),
-            }
-        };
-        for (name, property) in &own.properties {
-            let position = within(&format!("properties[{name}]"), Some(1), None);
+        self.rules(schema, structural, &position, errors);
+        let child_position =
+            |field: &str, cardinality: Option<u64>, uncorrelatable: Option<&String>| {
+                SchemaPosition {
+                    path: format!("{}.{field}", position.path),
+                    cardinality: position
+                        .cardinality
+                        .zip(cardinality)
+                        .map(|(outer, inner)| outer.saturating_mul(inner)),
+                    uncorrelatable: position.uncorrelatable.clone().or(uncorrelatable.cloned()),
+                }
+            };
+        for (name, property) in &structural.properties {
+            let position = child_position(&format!("properties[{name}]"), Some(1), None);
             self.schema(&schema["properties"][name], property, position, errors);
         }
-        if let Some(values) = &own.additional {
+        if let Some(values) = &structural.additional {
             let max = schema["maxProperties"].as_u64();
-            let position = within("additionalProperties", max, None);
+            let position = child_position("additionalProperties", max, None);
             self.schema(&schema["additionalProperties"], values, position, errors);
         }
-        if let Some(items) = &own.items {
+        if let Some(items) = &structural.items {
             let max = schema["maxItems"].as_u64();
             let map = text(schema, "x-kubernetes-list-type") == "map";
-            let position = within("items", max, (!map).then_some(&position.path));
+            let position = child_position("items", max, (!map).then_some(&position.path));
             self.schema(&schema["items"], items, position, errors);
         }
     }
@@ -145,7 +159,7 @@ impl Costs {
     fn rules(
         &mut self,
         schema: &Value,
-        own: &Structural,
+        structural: &Structural,
         position: &SchemaPosition,
         errors: &mut Errors,
     ) {
@@ -153,7 +167,7 @@ impl Costs {
         if rules.is_empty() {
             return;
         }
-        let Some(shape) = shape(own).map(Arc::new) else {
+        let Some(shape) = shape(structural).map(Arc::new) else {
             let path = format!("{}.x-kubernetes-validations", position.path);
             let detail = "validation rules are not supported on a schema without a type that CEL can represent";
             return errors.push(FieldError::forbidden(path, detail));
@@ -161,39 +175,43 @@ impl Costs {
         let cardinality = position
             .cardinality
             .unwrap_or_else(|| shape.max_occurrences());
-        for (index, written) in rules.iter().enumerate() {
-            let at = |field: &str| {
+        for (index, source) in rules.iter().enumerate() {
+            let rule_field = |field: &str| {
                 format!(
                     "{}.x-kubernetes-validations[{index}].{field}",
                     position.path
                 )
             };
-            let rule = Rule::read(written);
+            let rule = Rule::read(source);
             let compiled = rule.compile(&shape);
             let mut check_program =
-                |read: &Result<Program, CompileError>, expected: Type, what: &str| {
-                    let (field, name) = match what {
+                |compilation: &Result<Program, CompileError>, expected: Type, subject: &str| {
+                    let (field, name) = match subject {
                         "" => ("rule", "cel expression must evaluate to a bool"),
                         _ => (
                             "messageExpression",
                             "messageExpression must evaluate to a string",
                         ),
                     };
-                    let detail = match read {
+                    let detail = match compilation {
                         Ok(program) if *program.result() == expected => {
                             return Some(program.max_cost());
                         }
                         Ok(_) => name.to_owned(),
-                        Err(detail) => format!("{what}compilation failed: {detail}"),
+                        Err(detail) => format!("{subject}compilation failed: {detail}"),
                     };
-                    errors.push(FieldError::invalid(at(field), written.clone(), detail));
+                    errors.push(FieldError::invalid(
+                        rule_field(field),
+                        source.clone(),
+                        detail,
+                    ));
                     None
                 };
             let cost = check_program(&compiled.program, Type::Bool, "");
             let message = compiled.message.as_ref();
             let message =
                 message.and_then(|it| check_program(it, Type::String, "messageExpression "));
-            for (cost, field, what) in [
+            for (cost, field, subject) in [
                 (
                     cost.map(|cost| cost.saturating_mul(cardinality)),
                     "rule",
@@ -209,29 +227,37 @@ impl Costs {
                     continue;
                 };
                 if cost > MAX_ESTIMATED_COST {
-                    let detail = exceeds(what, cost, MAX_ESTIMATED_COST);
-                    errors.push(FieldError::forbidden(at(field), detail));
+                    let detail = budget_exceeded_message(subject, cost, MAX_ESTIMATED_COST);
+                    errors.push(FieldError::forbidden(rule_field(field), detail));
                 }
                 self.total = self.total.saturating_add(cost);
-                self.each.push((cost, at(field)));
+                self.rule_costs.push((cost, rule_field(field)));
             }
             let transition = matches!(&compiled.program, Ok(it) if it.mentions("oldSelf"));
             if let (true, Some(uncorrelatable)) = (transition, &position.uncorrelatable) {
                 let detail = format!(
                     "oldSelf cannot be used on the uncorrelatable portion of the schema within {uncorrelatable}"
                 );
-                errors.push(FieldError::invalid(at("rule"), rule.rule.as_str(), detail));
+                errors.push(FieldError::invalid(
+                    rule_field("rule"),
+                    rule.rule.as_str(),
+                    detail,
+                ));
             }
-            if !transition && !written["optionalOldSelf"].is_null() {
+            if !transition && !source["optionalOldSelf"].is_null() {
                 let detail = "may not be set if oldSelf is not used in rule";
-                let given = written["optionalOldSelf"].clone();
-                errors.push(FieldError::invalid(at("optionalOldSelf"), given, detail));
+                let value = source["optionalOldSelf"].clone();
+                errors.push(FieldError::invalid(
+                    rule_field("optionalOldSelf"),
+                    value,
+                    detail,
+                ));
             }
         }
     }
 }
 
-fn exceeds(what: &str, cost: u64, limit: u64) -> String {
+fn budget_exceeded_message(subject: &str, cost: u64, limit: u64) -> String {
     let factor = cost as f64 / limit as f64;
     let factor = if factor > 100.0 {
         "more than 100x".to_owned()
@@ -241,7 +267,7 @@ fn exceeds(what: &str, cost: u64, limit: u64) -> String {
         format!("{factor:.1}x")
     };
     format!(
-        "{what} exceeds budget by factor of {factor} (try simplifying the rule, or adding maxItems, maxProperties, and \
+        "{subject} exceeds budget by factor of {factor} (try simplifying the rule, or adding maxItems, maxProperties, and \
          maxLength where arrays, maps, and strings are declared)"
     )
 }

@@ -84,8 +84,8 @@ fn root(map: &Map<String, Value>, path: &str, errors: &mut Errors) {
         let error = FieldError::invalid(format!("{path}.type"), kind, detail);
         return errors.push(error);
     }
-    let known = |name: &String| ALLOWED_AT_ROOT.iter().any(|(known, _)| known == name);
-    if !map.keys().all(known) {
+    let allowed = |name: &String| ALLOWED_AT_ROOT.iter().any(|(allowed, _)| allowed == name);
+    if !map.keys().all(allowed) {
         let names: Vec<&str> = ALLOWED_AT_ROOT.iter().map(|(_, name)| *name).collect();
         let detail = format!(
             "only [{}] fields are allowed at the root of the schema if the status subresource is enabled",
@@ -119,49 +119,53 @@ pub fn subschemas<'a>(schema: &'a Value, path: &str) -> Vec<(String, &'a Value)>
 }
 
 /// Calls `visit` on a schema and on all its subschemas.
-pub fn each(schema: &Value, visit: &mut dyn FnMut(&Value)) {
+pub fn for_each_schema(schema: &Value, visit: &mut dyn FnMut(&Value)) {
     visit(schema);
     for (_, inner) in subschemas(schema, "") {
-        each(inner, visit);
+        for_each_schema(inner, visit);
     }
 }
 
 /// Validates the keywords of each schema node. `meta` is the top-level `apiVersion`, `kind` or `metadata` field that
 /// contains the node, if any.
 fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut Errors) {
-    let at = |field: &str| format!("{path}.{field}");
+    let keyword_path = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
     if kind == "null" {
         let detail = "type cannot be set to null, use nullable as an alternative";
-        errors.push(FieldError::forbidden(at("type"), detail));
+        errors.push(FieldError::forbidden(keyword_path("type"), detail));
     } else if !kind.is_empty() && !TYPES.contains(&kind) {
-        errors.push(FieldError::not_supported(at("type"), kind, &TYPES));
+        errors.push(FieldError::not_supported(
+            keyword_path("type"),
+            kind,
+            &TYPES,
+        ));
     }
     for keyword in UNSUPPORTED {
         if !schema[keyword].is_null() {
             let detail = format!("{keyword} is not supported");
-            errors.push(FieldError::forbidden(at(keyword), detail));
+            errors.push(FieldError::forbidden(keyword_path(keyword), detail));
         }
     }
     if let Some(meta) = meta
         && !schema["default"].is_null()
     {
         let detail = format!("must not be set in top-level {meta}");
-        errors.push(FieldError::forbidden(at("default"), detail));
+        errors.push(FieldError::forbidden(keyword_path("default"), detail));
     }
     if schema["items"].is_array() {
         let detail = "items must be a schema object and not an array";
-        errors.push(FieldError::forbidden(at("items"), detail));
+        errors.push(FieldError::forbidden(keyword_path("items"), detail));
     }
     if meta.is_some() && schema["x-kubernetes-embedded-resource"] == true {
         let detail = "must not be used inside of resource meta";
-        let error = FieldError::forbidden(at("x-kubernetes-embedded-resource"), detail);
+        let error = FieldError::forbidden(keyword_path("x-kubernetes-embedded-resource"), detail);
         errors.push(error);
     }
     if schema["uniqueItems"] == true {
         let detail =
             "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
-        errors.push(FieldError::forbidden(at("uniqueItems"), detail));
+        errors.push(FieldError::forbidden(keyword_path("uniqueItems"), detail));
     }
     let fields = schema["properties"]
         .as_object()
@@ -169,19 +173,22 @@ fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut E
     let additional = &schema["additionalProperties"];
     if fields && (additional.is_object() || *additional == false) {
         let detail = "additionalProperties and properties are mutual exclusive";
-        errors.push(FieldError::forbidden(at("additionalProperties"), detail));
+        errors.push(FieldError::forbidden(
+            keyword_path("additionalProperties"),
+            detail,
+        ));
     }
     if schema["x-kubernetes-preserve-unknown-fields"] == false {
         let detail = "must be true or undefined";
-        let path = at("x-kubernetes-preserve-unknown-fields");
+        let path = keyword_path("x-kubernetes-preserve-unknown-fields");
         errors.push(FieldError::invalid(path, false, detail));
     }
     check_topology(schema, path, errors);
     rules::check_rule_fields(schema, path, errors);
     let root = !path.contains(".openAPIV3Schema.");
     for (path, inner) in subschemas(schema, path) {
-        let own = ["apiVersion", "kind", "metadata"];
-        let found = own
+        let meta_fields = ["apiVersion", "kind", "metadata"];
+        let found = meta_fields
             .into_iter()
             .find(|name| path.ends_with(&format!(".properties[{name}]")));
         check_keywords(inner, &path, meta.or(found.filter(|_| root)), errors);
@@ -190,7 +197,7 @@ fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut E
 
 /// Validates the `x-kubernetes-list-type`, `-list-map-keys` and `-map-type` extensions.
 fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
-    let at = |field: &str| format!("{path}.{field}");
+    let keyword_path = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
     for (keyword, expected, allowed) in [
         (
@@ -204,24 +211,28 @@ fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
             &["atomic", "set", "map"][..],
         ),
     ] {
-        let Some(given) = schema[keyword].as_str() else {
+        let Some(actual) = schema[keyword].as_str() else {
             continue;
         };
         let detail = format!("must be {expected} if {keyword} is specified");
         if kind.is_empty() {
-            errors.push(FieldError::required(at("type"), detail));
+            errors.push(FieldError::required(keyword_path("type"), detail));
         } else if kind != expected {
-            errors.push(FieldError::invalid(at("type"), kind, detail));
+            errors.push(FieldError::invalid(keyword_path("type"), kind, detail));
         }
-        if !allowed.contains(&given) {
-            errors.push(FieldError::not_supported(at(keyword), given, allowed));
+        if !allowed.contains(&actual) {
+            errors.push(FieldError::not_supported(
+                keyword_path(keyword),
+                actual,
+                allowed,
+            ));
         }
     }
     let keys = items(&schema["x-kubernetes-list-map-keys"]);
     let (list, item_schema) = (text(schema, "x-kubernetes-list-type"), &schema["items"]);
     if !keys.is_empty() && list != "map" {
         let detail = "must be map if x-kubernetes-list-map-keys is non-empty";
-        let path = at("x-kubernetes-list-type");
+        let path = keyword_path("x-kubernetes-list-type");
         errors.push(match list {
             "" => FieldError::required(path, detail),
             _ => FieldError::invalid(path, list, detail),
@@ -229,7 +240,10 @@ fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
     }
     if matches!(list, "set" | "map") && item_schema["nullable"] == true {
         let detail = format!("cannot be nullable when x-kubernetes-list-type is {list}");
-        errors.push(FieldError::forbidden(at("items.nullable"), detail));
+        errors.push(FieldError::forbidden(
+            keyword_path("items.nullable"),
+            detail,
+        ));
     }
     match list {
         "set" => set(item_schema, path, errors),
@@ -253,30 +267,34 @@ fn set(item_schema: &Value, path: &str, errors: &mut Errors) {
     };
     if !atomic {
         let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
-        let given = item_schema[keyword].clone();
+        let actual = item_schema[keyword].clone();
         errors.push(FieldError::invalid(
             format!("{path}.items.{keyword}"),
-            given,
+            actual,
             detail,
         ));
     }
 }
 
 fn list_map(keys: &[Value], item_schema: &Value, path: &str, errors: &mut Errors) {
-    let at = |field: &str| format!("{path}.{field}");
-    let keys_path = at("x-kubernetes-list-map-keys");
+    let keyword_path = |field: &str| format!("{path}.{field}");
+    let keys_path = keyword_path("x-kubernetes-list-map-keys");
     if keys.is_empty() {
         let detail = "must not be empty if x-kubernetes-list-type is map";
         errors.push(FieldError::required(keys_path.clone(), detail));
     }
     if item_schema.is_null() {
         let detail = "must have a schema if x-kubernetes-list-type is map";
-        return errors.push(FieldError::required(at("items"), detail));
+        return errors.push(FieldError::required(keyword_path("items"), detail));
     }
     let kind = text(item_schema, "type");
     if kind != "object" {
         let detail = "must be object if parent array's x-kubernetes-list-type is map";
-        return errors.push(FieldError::invalid(at("items.type"), kind, detail));
+        return errors.push(FieldError::invalid(
+            keyword_path("items.type"),
+            kind,
+            detail,
+        ));
     }
     let required: BTreeSet<_> = items(&item_schema["required"])
         .iter()
@@ -286,8 +304,8 @@ fn list_map(keys: &[Value], item_schema: &Value, path: &str, errors: &mut Errors
     for key in keys {
         let name = key.as_str().unwrap_or("");
         let property = &item_schema["properties"][name];
-        let at = |field: &str| format!("{path}.items.properties[{name}].{field}");
-        // Each of these errors holds a copy of all keys, so it is reported once.
+        let keyword_path = |field: &str| format!("{path}.items.properties[{name}].{field}");
+        // Report each message once, because every error contains a copy of all keys.
         let mut invalid = |detail: &'static str| {
             let is_new = reported.insert(detail);
             is_new.then(|| FieldError::invalid(keys_path.clone(), keys.to_vec(), detail))
@@ -301,15 +319,15 @@ fn list_map(keys: &[Value], item_schema: &Value, path: &str, errors: &mut Errors
         }
         if matches!(text(property, "type"), "array" | "object") {
             let detail = "must be a scalar type if parent array's x-kubernetes-list-type is map";
-            errors.push(FieldError::invalid(at("type"), kind, detail));
+            errors.push(FieldError::invalid(keyword_path("type"), kind, detail));
         }
         if !required.contains(&key.as_str()) && property["default"].is_null() {
             let detail = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
-            errors.push(FieldError::required(at("default"), detail));
+            errors.push(FieldError::required(keyword_path("default"), detail));
         }
         if property["nullable"] == true {
             let detail = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
-            errors.push(FieldError::forbidden(at("nullable"), detail));
+            errors.push(FieldError::forbidden(keyword_path("nullable"), detail));
         }
     }
 }

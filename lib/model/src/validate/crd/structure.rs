@@ -41,11 +41,14 @@ pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
 
 /// Returns the subschemas under `allOf`, `anyOf`, `oneOf` and `not`.
 fn junctors<'a>(schema: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
-    let of = |(junctor_path, _): &(String, &Value)| {
+    let is_junctor = |(junctor_path, _): &(String, &Value)| {
         let keyword = junctor_path[path.len() + 1..].split('[').next();
         matches!(keyword, Some("allOf" | "anyOf" | "oneOf" | "not"))
     };
-    subschemas(schema, path).into_iter().filter(of).collect()
+    subschemas(schema, path)
+        .into_iter()
+        .filter(is_junctor)
+        .collect()
 }
 
 fn has_keyword(schema: &Value, keyword: &str) -> bool {
@@ -60,36 +63,50 @@ fn has_keyword(schema: &Value, keyword: &str) -> bool {
 
 /// Checks the structural invariants of a schema node outside of logical junctors.
 fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
-    let at = |field: &str| format!("{path}.{field}");
+    let keyword_path = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
     let embedded = has_keyword(schema, "x-kubernetes-embedded-resource");
     let preserves = has_keyword(schema, "x-kubernetes-preserve-unknown-fields");
     let int_or_string = has_keyword(schema, "x-kubernetes-int-or-string");
     if kind == "array" && schema["items"].is_null() {
-        errors.push(FieldError::required(at("items"), "must be specified"));
+        errors.push(FieldError::required(
+            keyword_path("items"),
+            "must be specified",
+        ));
     }
     if schema["items"].is_object() {
-        check_structure(&schema["items"], Level::Item, &at("items"), errors);
+        check_structure(
+            &schema["items"],
+            Level::Item,
+            &keyword_path("items"),
+            errors,
+        );
     }
     for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-        let path = at(&format!("properties[{name}]"));
+        let path = keyword_path(&format!("properties[{name}]"));
         check_structure(property, Level::Field, &path, errors);
     }
     let additional = &schema["additionalProperties"];
     if !additional.is_null() {
         if level == Level::Root {
             let detail = "must not be used at the root";
-            errors.push(FieldError::forbidden(at("additionalProperties"), detail));
+            errors.push(FieldError::forbidden(
+                keyword_path("additionalProperties"),
+                detail,
+            ));
         }
         if embedded {
             let detail = "must not be used if x-kubernetes-embedded-resource is set";
-            errors.push(FieldError::forbidden(at("additionalProperties"), detail));
+            errors.push(FieldError::forbidden(
+                keyword_path("additionalProperties"),
+                detail,
+            ));
         }
         if additional.is_object() {
             check_structure(
                 additional,
                 Level::Field,
-                &at("additionalProperties"),
+                &keyword_path("additionalProperties"),
                 errors,
             );
         }
@@ -100,15 +117,15 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
     ] {
         if int_or_string && is_set {
             let detail = "must be false if x-kubernetes-int-or-string is true";
-            errors.push(FieldError::invalid(at(keyword), true, detail));
+            errors.push(FieldError::invalid(keyword_path(keyword), true, detail));
         }
     }
     check_value_validations(schema, path, errors);
     if embedded && kind != "object" {
         let detail = "must be object if x-kubernetes-embedded-resource is true";
         errors.push(match kind {
-            "" => FieldError::required(at("type"), detail),
-            _ => FieldError::invalid(at("type"), kind, detail),
+            "" => FieldError::required(keyword_path("type"), detail),
+            _ => FieldError::invalid(keyword_path("type"), kind, detail),
         });
     } else if kind.is_empty() && !int_or_string && !preserves {
         let detail = match level {
@@ -116,17 +133,17 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
             Level::Item => "must not be empty for specified array items",
             Level::Field => "must not be empty for specified object fields",
         };
-        errors.push(FieldError::required(at("type"), detail));
+        errors.push(FieldError::required(keyword_path("type"), detail));
     } else if level == Level::Root && !kind.is_empty() && kind != "object" {
         let detail = "must be object at the root";
-        errors.push(FieldError::invalid(at("type"), kind, detail));
+        errors.push(FieldError::invalid(keyword_path("type"), kind, detail));
     }
     let fields = schema["properties"]
         .as_object()
         .is_some_and(|it| !it.is_empty());
     if embedded && !preserves && !fields {
         let detail = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
-        errors.push(FieldError::required(at("properties"), detail));
+        errors.push(FieldError::required(keyword_path("properties"), detail));
     }
     if embedded || level == Level::Root {
         metadata(schema, level, path, errors);
@@ -150,11 +167,11 @@ fn metadata(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
     }
     if let (Level::Root, Some(metadata)) = (level, schema["properties"]["metadata"].as_object()) {
         let fields = metadata.get("properties").and_then(Value::as_object);
-        let known = |name: &String| matches!(name.as_str(), "name" | "generateName");
-        let fits = fields.is_none_or(|fields| fields.keys().all(known));
-        let plain =
+        let is_allowed_field = |name: &String| matches!(name.as_str(), "name" | "generateName");
+        let fields_allowed = fields.is_none_or(|fields| fields.keys().all(is_allowed_field));
+        let is_allowed_keyword =
             |keyword: &String| matches!(keyword.as_str(), "type" | "properties" | "default");
-        if !fits || !metadata.keys().all(plain) {
+        if !fields_allowed || !metadata.keys().all(is_allowed_keyword) {
             let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
             let path = format!("{path}.properties[metadata]");
             errors.push(FieldError::forbidden(path, detail));
@@ -169,11 +186,11 @@ fn is_int_or_string(any_of: &Value) -> bool {
 
 /// Checks a node's value validations: its pattern and its logical junctors.
 fn check_value_validations(schema: &Value, path: &str, errors: &mut Errors) {
-    let given = text(schema, "pattern");
-    if let Err(detail) = pattern::compile(given) {
+    let expression = text(schema, "pattern");
+    if let Err(detail) = pattern::compile(expression) {
         let detail = format!("must be a valid regular expression, but isn't: {detail}");
         let path = format!("{path}.pattern");
-        errors.push(FieldError::invalid(path, given, detail));
+        errors.push(FieldError::invalid(path, expression, detail));
     }
     let skips_any = is_int_or_string(&schema["anyOf"]);
     let skips_first = is_int_or_string(&schema["allOf"][0]["anyOf"]);
@@ -196,13 +213,13 @@ fn check_nested(schema: &Value, int_or_string: bool, path: &str, errors: &mut Er
     if !int_or_string {
         check_value_validations(schema, path, errors);
     }
-    let forbidden = |keyword: &str, how: &str| {
-        let detail = format!("must be {how} to be structural");
+    let forbidden = |keyword: &str, required_state: &str| {
+        let detail = format!("must be {required_state} to be structural");
         FieldError::forbidden(format!("{path}.{keyword}"), detail)
     };
-    for (keyword, how) in FORBIDDEN {
+    for (keyword, required_state) in FORBIDDEN {
         if has_keyword(schema, keyword) {
-            errors.push(forbidden(keyword, how));
+            errors.push(forbidden(keyword, required_state));
         }
     }
     if has_keyword(schema, "additionalProperties") {
@@ -250,13 +267,13 @@ fn check_completeness(
         );
     }
     for (name, property) in junctor["properties"].as_object().into_iter().flatten() {
-        let below = |path: &str| format!("{path}.properties[{name}]");
-        let described = &schema["properties"][name];
+        let property_path = |path: &str| format!("{path}.properties[{name}]");
+        let declared = &schema["properties"][name];
         check_completeness(
             property,
-            described,
-            &below(path),
-            &below(junctor_path),
+            declared,
+            &property_path(path),
+            &property_path(junctor_path),
             errors,
         );
     }

@@ -39,13 +39,13 @@ fn in_spec(change: impl FnOnce(&mut Value)) -> Vec<String> {
         let schema = &mut object["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
         change(&mut schema["properties"]["spec"]);
     });
-    let below = |error: String| {
+    let relative = |error: String| {
         let path = "spec.validation.openAPIV3Schema.properties[spec].";
         error
             .strip_prefix(path)
             .map_or(error.clone(), str::to_owned)
     };
-    errors.into_iter().map(below).collect()
+    errors.into_iter().map(relative).collect()
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn protected_groups_require_approval() {
     assert_eq!(state(&object), None);
     object["spec"]["group"] = json!("gateway.networking.k8s.io");
     assert_eq!(state(&object), Some(("False", "MissingAnnotation")));
-    for (given, status, reason) in [
+    for (annotation, status, reason) in [
         (
             "https://github.com/kubernetes/enhancements/pull/1",
             "True",
@@ -253,11 +253,11 @@ fn protected_groups_require_approval() {
         ("unapproved, an experiment", "False", "UnapprovedAnnotation"),
         ("yes", "False", "InvalidAnnotation"),
     ] {
-        object["metadata"]["annotations"] = json!({APPROVAL: given});
+        object["metadata"]["annotations"] = json!({APPROVAL: annotation});
         assert_eq!(state(&object), Some((status, reason)));
         let mut errors = Errors::new();
         check_approval(&object, None, &mut errors);
-        assert_eq!(errors.is_empty(), given != "yes");
+        assert_eq!(errors.is_empty(), annotation != "yes");
     }
     object["spec"]["group"] = json!("myk8s.io");
     assert_eq!(state(&object), None);

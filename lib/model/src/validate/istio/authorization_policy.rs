@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{Report, at, header, host};
+use super::{Report, header, host, item_path};
 use crate::istio::{
     AuthorizationAction, AuthorizationCondition, AuthorizationOperation, AuthorizationPolicySpec,
     AuthorizationSource, Targeted, claim_of_condition, gateway_api,
@@ -36,7 +36,7 @@ pub(super) fn check_target(spec: &impl Targeted, report: &mut Report) {
         }
     }
     for (index, target) in targets.iter().enumerate() {
-        let path = at("spec", "targetRefs", index);
+        let path = item_path("spec", "targetRefs", index);
         if target.group != gateway_api::GROUP || target.kind != "Gateway" || target.name.is_empty()
         {
             let detail = "must refer to a Gateway in gateway.networking.k8s.io; use a selector for other workloads";
@@ -74,7 +74,7 @@ fn check_custom(spec: &AuthorizationPolicySpec, report: &mut Report) {
         {
             let detail = "CUSTOM policies are evaluated before JWT authentication, so they cannot use requestPrincipals or \
                  request.auth";
-            report.forbidden(at("spec", "rules", index), detail);
+            report.forbidden(item_path("spec", "rules", index), detail);
         }
     }
 }
@@ -97,9 +97,9 @@ pub fn check(spec: &AuthorizationPolicySpec, report: &mut Report) {
         _ => {}
     }
     for (index, rule) in spec.rules.iter().enumerate() {
-        let path = at("spec", "rules", index);
+        let path = item_path("spec", "rules", index);
         for (index, from) in rule.from.iter().enumerate() {
-            let path = at(&path, "from", index) + ".source";
+            let path = item_path(&path, "from", index) + ".source";
             match &from.source {
                 Some(source) if *source != AuthorizationSource::default() => {
                     check_source(source, &path, report);
@@ -108,7 +108,7 @@ pub fn check(spec: &AuthorizationPolicySpec, report: &mut Report) {
             }
         }
         for (index, to) in rule.to.iter().enumerate() {
-            let path = at(&path, "to", index) + ".operation";
+            let path = item_path(&path, "to", index) + ".operation";
             match &to.operation {
                 Some(operation) if *operation != AuthorizationOperation::default() => {
                     check_operation(operation, &path, report);
@@ -117,7 +117,7 @@ pub fn check(spec: &AuthorizationPolicySpec, report: &mut Report) {
             }
         }
         for (index, condition) in rule.when.iter().enumerate() {
-            check_condition(condition, &at(&path, "when", index), report);
+            check_condition(condition, &item_path(&path, "when", index), report);
         }
     }
 }
@@ -134,7 +134,7 @@ fn check_values(
                 true => Err("must not be empty".to_owned()),
                 false => check_value(value),
             };
-            report.check(&at(path, field, index), value.as_str(), check_value);
+            report.check(&item_path(path, field, index), value.as_str(), check_value);
         }
     }
 }
@@ -144,13 +144,13 @@ fn any_value(_: &str) -> Result<(), String> {
 }
 
 /// Checks an IP address or CIDR.
-fn addresses(value: &str) -> Result<(), String> {
+fn check_address(value: &str) -> Result<(), String> {
     let (address, bits) = match value.split_once('/') {
         Some((address, bits)) => (address, Some(bits)),
         None => (value, None),
     };
-    let read: Result<IpAddr, _> = address.parse();
-    let max = match read {
+    let parsed: Result<IpAddr, _> = address.parse();
+    let max = match parsed {
         Ok(IpAddr::V4(_)) => 32,
         Ok(IpAddr::V6(_)) => 128,
         Err(_) => return Err("must be an IP address or a CIDR such as 10.0.0.0/8".to_owned()),
@@ -162,7 +162,7 @@ fn addresses(value: &str) -> Result<(), String> {
     }
 }
 
-fn port(value: &str) -> Result<(), String> {
+fn check_port(value: &str) -> Result<(), String> {
     match value.parse() {
         Ok(number) => host::port(number),
         Err(_) => Err("must be a port number".to_owned()),
@@ -170,15 +170,15 @@ fn port(value: &str) -> Result<(), String> {
 }
 
 /// Checks a path pattern: exact, prefix (`/a*`), suffix (`*.html`), or a template with `{*}` and `{**}`.
-fn path(value: &str) -> Result<(), String> {
+fn check_path_pattern(value: &str) -> Result<(), String> {
     if !value.contains(['{', '}']) {
         return Ok(());
     }
-    let plain = value.replace("{**}", "").replace("{*}", "");
-    let last = value
+    let without_operators = value.replace("{**}", "").replace("{*}", "");
+    let is_operator_last = value
         .find("{**}")
         .is_none_or(|at| !value[at + 4..].contains('{'));
-    match plain.contains(['{', '}', '*']) || !last || !value.starts_with('/') {
+    match without_operators.contains(['{', '}', '*']) || !is_operator_last || !value.starts_with('/') {
         true => Err(
             "a path template must start with /, use {*} for one segment and {**} for several, have no operator \
              after {**}, and contain no other *"
@@ -188,27 +188,27 @@ fn path(value: &str) -> Result<(), String> {
     }
 }
 
-fn check_source(source: &AuthorizationSource, at_path: &str, report: &mut Report) {
-    let users = [
+fn check_source(source: &AuthorizationSource, path: &str, report: &mut Report) {
+    let request_principals = [
         ("requestPrincipals", &source.request_principals),
         ("notRequestPrincipals", &source.not_request_principals),
     ];
-    check_values(at_path, users, report, any_value);
+    check_values(path, request_principals, report, any_value);
     let principals = [
         ("principals", &source.principals),
         ("notPrincipals", &source.not_principals),
     ];
-    check_values(at_path, principals, report, any_value);
+    check_values(path, principals, report, any_value);
     let namespaces = [
         ("namespaces", &source.namespaces),
         ("notNamespaces", &source.not_namespaces),
     ];
-    check_values(at_path, namespaces, report, any_value);
+    check_values(path, namespaces, report, any_value);
     let accounts = [
         ("serviceAccounts", &source.service_accounts),
         ("notServiceAccounts", &source.not_service_accounts),
     ];
-    check_values(at_path, accounts, report, |value| {
+    check_values(path, accounts, report, |value| {
         match value.contains('*') || value.matches('/').count() > 1 {
             true => Err(
                 "must be a service account name or NAMESPACE/NAME, without wildcards".to_owned(),
@@ -220,35 +220,35 @@ fn check_source(source: &AuthorizationSource, at_path: &str, report: &mut Report
         ("ipBlocks", &source.ip_blocks),
         ("notIpBlocks", &source.not_ip_blocks),
     ];
-    check_values(at_path, blocks, report, addresses);
+    check_values(path, blocks, report, check_address);
     let blocks = [
         ("remoteIpBlocks", &source.remote_ip_blocks),
         ("notRemoteIpBlocks", &source.not_remote_ip_blocks),
     ];
-    check_values(at_path, blocks, report, addresses);
+    check_values(path, blocks, report, check_address);
 }
 
-fn check_operation(operation: &AuthorizationOperation, at_path: &str, report: &mut Report) {
+fn check_operation(operation: &AuthorizationOperation, path: &str, report: &mut Report) {
     let hosts = [
         ("hosts", &operation.hosts),
         ("notHosts", &operation.not_hosts),
     ];
-    check_values(at_path, hosts, report, any_value);
+    check_values(path, hosts, report, any_value);
     let ports = [
         ("ports", &operation.ports),
         ("notPorts", &operation.not_ports),
     ];
-    check_values(at_path, ports, report, port);
+    check_values(path, ports, report, check_port);
     let methods = [
         ("methods", &operation.methods),
         ("notMethods", &operation.not_methods),
     ];
-    check_values(at_path, methods, report, any_value);
+    check_values(path, methods, report, any_value);
     let paths = [
         ("paths", &operation.paths),
         ("notPaths", &operation.not_paths),
     ];
-    check_values(at_path, paths, report, path);
+    check_values(path, paths, report, check_path_pattern);
 }
 
 pub(super) fn check_condition(condition: &AuthorizationCondition, path: &str, report: &mut Report) {
@@ -286,8 +286,8 @@ pub(super) fn check_condition(condition: &AuthorizationCondition, path: &str, re
         ("notValues", &condition.not_values),
     ];
     check_values(path, values, report, |value| match key {
-        "source.ip" | "remote.ip" | "destination.ip" => addresses(value),
-        "destination.port" => port(value),
+        "source.ip" | "remote.ip" | "destination.ip" => check_address(value),
+        "destination.port" => check_port(value),
         _ => Ok(()),
     });
 }

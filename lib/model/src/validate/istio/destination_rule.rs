@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::host::{self, Exporter};
 use super::virtual_service::subset_name;
-use super::{Report, at, traffic_policy};
+use super::{Report, item_path, traffic_policy};
 use crate::istio::DestinationRuleSpec;
 
 pub fn check(spec: &DestinationRuleSpec, namespace: &str, report: &mut Report) {
@@ -16,7 +16,7 @@ pub fn check(spec: &DestinationRuleSpec, namespace: &str, report: &mut Report) {
     traffic_policy::check(spec.traffic_policy.as_ref(), "spec.trafficPolicy", report);
     let mut names = BTreeSet::new();
     for (index, subset) in spec.subsets.iter().enumerate() {
-        let path = at("spec", "subsets", index);
+        let path = item_path("spec", "subsets", index);
         let field = format!("{path}.name");
         let name = subset.name.as_str();
         if !names.insert(name) {

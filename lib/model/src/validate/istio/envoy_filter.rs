@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{Report, at, host};
+use super::{Report, host, item_path};
 use crate::istio::{ApplyTo, ConfigPatch, EnvoyFilterSpec, Operation};
 
 /// The HTTP filters that may be added.
@@ -17,7 +17,7 @@ pub fn check(spec: &EnvoyFilterSpec, report: &mut Report) {
         host::selector(&selector.labels, "spec.workloadSelector.labels", report);
     }
     for (index, patch) in spec.config_patches.iter().enumerate() {
-        config_patch(patch, &at("spec", "configPatches", index), report);
+        config_patch(patch, &item_path("spec", "configPatches", index), report);
     }
 }
 
@@ -27,7 +27,7 @@ fn field<'a>(value: &'a Map<String, Value>, snake: &str, camel: &str) -> Option<
 }
 
 fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
-    let Some(own) = &patch.patch else {
+    let Some(body) = &patch.patch else {
         return report.required(format!("{path}.patch"), "patch is required");
     };
     let operation = format!("{path}.patch.operation");
@@ -35,7 +35,7 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
     match patch.apply_to {
         ApplyTo::HttpFilter => {
             let inserts = matches!(
-                own.operation,
+                body.operation,
                 Operation::InsertBefore
                     | Operation::InsertAfter
                     | Operation::InsertFirst
@@ -45,28 +45,28 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
                 let detail = "only INSERT_BEFORE, INSERT_AFTER, INSERT_FIRST and ADD are supported for HTTP_FILTER";
                 report.forbidden(operation, detail);
             }
-            let name = own.value.get("name").and_then(Value::as_str).unwrap_or("");
-            if !FILTERS.contains(&name) && !is_rate_limit(&own.value) {
-                report.invalid(format!("{value}.name"), name, only_rate_limits());
+            let name = body.value.get("name").and_then(Value::as_str).unwrap_or("");
+            if !FILTERS.contains(&name) && !is_rate_limit(&body.value) {
+                report.invalid(format!("{value}.name"), name, only_rate_limits_message());
             }
         }
         ApplyTo::VirtualHost | ApplyTo::HttpRoute => {
-            if own.operation != Operation::Merge {
+            if body.operation != Operation::Merge {
                 let detail = "only MERGE is supported for VIRTUAL_HOST and HTTP_ROUTE";
                 report.forbidden(operation, detail);
             }
-            route_level(&own.value, &value, report);
+            check_route_patch(&body.value, &value, report);
         }
         ApplyTo::Cluster => {
-            let named = own.value.get("name").is_some_and(Value::is_string);
-            let load = field(&own.value, "load_assignment", "loadAssignment");
-            if own.operation != Operation::Add || !named || load.is_none() {
+            let has_name = body.value.get("name").is_some_and(Value::is_string);
+            let load = field(&body.value, "load_assignment", "loadAssignment");
+            if body.operation != Operation::Add || !has_name || load.is_none() {
                 let detail = "CLUSTER supports only ADD of a rate limit service's cluster, with name and load_assignment; a \
                      service in the mesh already has a cluster (outbound|PORT||HOST)";
                 report.forbidden(format!("{path}.applyTo"), detail);
             }
         }
-        _ => report.forbidden(format!("{path}.applyTo"), only_rate_limits()),
+        _ => report.forbidden(format!("{path}.applyTo"), only_rate_limits_message()),
     }
 }
 
@@ -84,7 +84,7 @@ fn is_rate_limit(filter: &Map<String, Value>) -> bool {
     types.any(|url| url.ends_with(".LocalRateLimit") || url.ends_with(".RateLimit"))
 }
 
-fn only_rate_limits() -> String {
+fn only_rate_limits_message() -> String {
     format!(
         "EnvoyFilter is limited to rate limits in Trireme: HTTP_FILTER with {}, and their settings on VIRTUAL_HOST \
          and HTTP_ROUTE; use VirtualService, DestinationRule, Gateway or Sidecar for anything else",
@@ -94,26 +94,26 @@ fn only_rate_limits() -> String {
 
 /// Validates a virtual host or route patch, which may set only the rate limit filters' settings and `rate_limits`
 /// descriptors.
-fn route_level(value: &Map<String, Value>, path: &str, report: &mut Report) {
+fn check_route_patch(value: &Map<String, Value>, path: &str, report: &mut Report) {
     for (name, inner) in value {
         match name.as_str() {
             "typed_per_filter_config" | "typedPerFilterConfig" => {
                 for filter in inner.as_object().into_iter().flat_map(Map::keys) {
                     if !FILTERS.contains(&filter.as_str()) {
                         let path = format!("{path}.{name}[{filter}]");
-                        report.forbidden(path, only_rate_limits());
+                        report.forbidden(path, only_rate_limits_message());
                     }
                 }
             }
             "rate_limits" | "rateLimits" => {}
             "route" => {
                 let route = inner.as_object().cloned().unwrap_or_default();
-                let known = field(&route, "rate_limits", "rateLimits").is_some();
-                if !known || route.len() > 1 {
-                    report.forbidden(format!("{path}.route"), only_rate_limits());
+                let has_rate_limits = field(&route, "rate_limits", "rateLimits").is_some();
+                if !has_rate_limits || route.len() > 1 {
+                    report.forbidden(format!("{path}.route"), only_rate_limits_message());
                 }
             }
-            _ => report.forbidden(format!("{path}.{name}"), only_rate_limits()),
+            _ => report.forbidden(format!("{path}.{name}"), only_rate_limits_message()),
         }
     }
 }

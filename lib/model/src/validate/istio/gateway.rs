@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::host::{self, Protocol};
-use super::{Report, at, tls};
+use super::{Report, item_path, tls};
 use crate::istio::{Gateway, Port, Server, ServerTlsMode};
 
 pub fn check(gateway: &Gateway, report: &mut Report) {
@@ -20,10 +20,10 @@ pub fn check(gateway: &Gateway, report: &mut Report) {
         report.required("spec.servers", "gateway must have at least one server");
     }
     let mut names = BTreeSet::new();
-    for (index, each) in servers.iter().enumerate() {
-        let path = at("spec", "servers", index);
-        server(each, &path, report);
-        let Some(port) = &each.port else { continue };
+    for (index, entry) in servers.iter().enumerate() {
+        let path = item_path("spec", "servers", index);
+        server(entry, &path, report);
+        let Some(port) = &entry.port else { continue };
         if !names.insert(port.name.as_str()) {
             let detail = format!(
                 "port names in servers must be unique: duplicate name {}",
@@ -31,7 +31,7 @@ pub fn check(gateway: &Gateway, report: &mut Report) {
             );
             report.invalid(format!("{path}.port.name"), port.name.as_str(), detail);
         }
-        let redirects = each.tls.as_ref().is_some_and(|tls| tls.https_redirect);
+        let redirects = entry.tls.as_ref().is_some_and(|tls| tls.https_redirect);
         if redirects && Protocol::parse(&port.protocol) != Some(Protocol::Http) {
             let field = format!("{path}.tls.httpsRedirect");
             report.warn(
@@ -44,20 +44,22 @@ pub fn check(gateway: &Gateway, report: &mut Report) {
 
 fn server(server: &Server, path: &str, report: &mut Report) {
     for (index, entry) in server.hosts.iter().enumerate() {
-        host::host_entry(entry, true, &at(path, "hosts", index), report);
+        host::host_entry(entry, true, &item_path(path, "hosts", index), report);
     }
     bind(server, path, report);
     if let Some(settings) = &server.tls {
         tls::server(settings, &format!("{path}.tls"), report);
     }
-    let Some(own) = &server.port else { return };
+    let Some(server_port) = &server.port else {
+        return;
+    };
     let before = report.errors.len();
-    port(own, &server.bind, &format!("{path}.port"), report);
+    port(server_port, &server.bind, &format!("{path}.port"), report);
     if report.errors.len() > before {
         return;
     }
     let field = format!("{path}.tls");
-    match (Protocol::parse(&own.protocol), &server.tls) {
+    match (Protocol::parse(&server_port.protocol), &server.tls) {
         (Some(Protocol::Tls), None) => {
             report.required(
                 field,
@@ -65,7 +67,7 @@ fn server(server: &Server, path: &str, report: &mut Report) {
             );
         }
         (Some(Protocol::Http), Some(tls)) => {
-            let plain = matches!(
+            let is_passthrough = matches!(
                 tls.mode,
                 ServerTlsMode::Passthrough | ServerTlsMode::AutoPassthrough
             );
@@ -74,7 +76,7 @@ fn server(server: &Server, path: &str, report: &mut Report) {
                 &tls.private_key,
                 &tls.server_certificate,
             ];
-            if !plain || files.iter().any(|file| !file.is_empty()) {
+            if !is_passthrough || files.iter().any(|file| !file.is_empty()) {
                 let detail = "server cannot have TLS settings for plain text HTTP ports";
                 report.forbidden(field, detail);
             }

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use super::{Report, at, host};
+use super::{Report, host, item_path};
 use crate::istio::Object;
 use crate::istio::gateway_api::{ClassSpec, GatewaySpec, GrantSpec, Listener, Reference};
 use crate::selector::LabelSelector;
 use crate::status::FieldError;
 use crate::validate::name;
 
-pub(super) fn at_most(count: usize, limit: usize, path: &str, report: &mut Report) {
+pub(super) fn check_max_items(count: usize, limit: usize, path: &str, report: &mut Report) {
     if count > limit {
         report.errors.push(FieldError::too_many(path, count, limit));
     }
 }
 
-pub(super) fn unique(values: impl Iterator<Item = String>, path: &str, report: &mut Report) {
+pub(super) fn check_unique(values: impl Iterator<Item = String>, path: &str, report: &mut Report) {
     let mut seen = BTreeSet::new();
     for (index, value) in values.enumerate() {
         if let Some(duplicate) = seen.replace(value) {
@@ -35,8 +35,8 @@ pub(super) fn domain(text: &str, path: &str, report: &mut Report) {
 
 /// Checks an optional hostname, whose first label may be `*`.
 pub(super) fn hostname(text: &str, path: &str, report: &mut Report) {
-    let below = text.strip_prefix("*.").filter(|it| !it.is_empty());
-    domain(below.unwrap_or(text), path, report);
+    let without_wildcard = text.strip_prefix("*.").filter(|it| !it.is_empty());
+    domain(without_wildcard.unwrap_or(text), path, report);
 }
 
 pub(super) fn port(number: Option<u32>, path: &str, report: &mut Report) {
@@ -45,17 +45,17 @@ pub(super) fn port(number: Option<u32>, path: &str, report: &mut Report) {
     }
 }
 
-pub(super) fn reference(named: &Reference, path: &str, report: &mut Report) {
-    domain(&named.group, &format!("{path}.group"), report);
-    domain(&named.namespace, &format!("{path}.namespace"), report);
-    if !name::label_1035(&named.kind.to_ascii_lowercase()).is_empty() {
+pub(super) fn reference(target: &Reference, path: &str, report: &mut Report) {
+    domain(&target.group, &format!("{path}.group"), report);
+    domain(&target.namespace, &format!("{path}.namespace"), report);
+    if !name::label_1035(&target.kind.to_ascii_lowercase()).is_empty() {
         report.invalid(
             format!("{path}.kind"),
-            named.kind.as_str(),
+            target.kind.as_str(),
             "must be a valid kind name",
         );
     }
-    port(named.port, path, report);
+    port(target.port, path, report);
 }
 
 pub fn class(object: &Object<ClassSpec>, report: &mut Report) {
@@ -68,33 +68,36 @@ pub fn class(object: &Object<ClassSpec>, report: &mut Report) {
 
 pub fn grant(object: &Object<GrantSpec>, report: &mut Report) {
     for (field, all) in [("from", &object.spec.from), ("to", &object.spec.to)] {
-        at_most(all.len(), 16, &format!("spec.{field}"), report);
-        for (index, named) in all.iter().enumerate() {
-            reference(named, &at("spec", field, index), report);
+        check_max_items(all.len(), 16, &format!("spec.{field}"), report);
+        for (index, target) in all.iter().enumerate() {
+            reference(target, &item_path("spec", field, index), report);
         }
     }
 }
 
 pub fn gateway(object: &Object<GatewaySpec>, report: &mut Report) {
     let spec = &object.spec;
-    at_most(spec.listeners.len(), 64, "spec.listeners", report);
-    at_most(spec.addresses.len(), 16, "spec.addresses", report);
-    unique(
+    check_max_items(spec.listeners.len(), 64, "spec.listeners", report);
+    check_max_items(spec.addresses.len(), 16, "spec.addresses", report);
+    check_unique(
         spec.listeners.iter().map(|it| it.name.clone()),
         "spec.listeners",
         report,
     );
     let listener_key = |it: &Listener| format!("{} {}:{}", it.protocol, it.hostname, it.port);
-    unique(
+    check_unique(
         spec.listeners.iter().map(listener_key),
         "spec.listeners",
         report,
     );
-    for (index, one) in spec.listeners.iter().enumerate() {
-        listener(one, &at("spec", "listeners", index), report);
+    for (index, entry) in spec.listeners.iter().enumerate() {
+        listener(entry, &item_path("spec", "listeners", index), report);
     }
     for (index, address) in spec.addresses.iter().enumerate() {
-        let (path, value) = (at("spec", "addresses", index), address.value.as_str());
+        let (path, value) = (
+            item_path("spec", "addresses", index),
+            address.value.as_str(),
+        );
         match address.r#type.as_str() {
             "IPAddress" if !value.is_empty() => report.check(&path, value, host::address(value)),
             "Hostname" => hostname(value, &path, report),

@@ -1,7 +1,7 @@
 //! Validation of the Gateway API's HTTPRoute, GRPCRoute and TLSRoute, following the rules in their CRDs.
 
-use super::gateway_api::{at_most, domain, hostname, port, reference, unique};
-use super::{Report, at, header, host};
+use super::gateway_api::{check_max_items, check_unique, domain, hostname, port, reference};
+use super::{Report, header, host, item_path};
 use crate::istio::Object;
 use crate::istio::gateway_api::{
     Filter, GrpcMethod, HeaderModifier, Location, Match, Method, Reference, RouteSpec, Rule,
@@ -12,17 +12,17 @@ const MAX_ITEMS: usize = 16;
 
 pub fn http_or_grpc_route(object: &Object<RouteSpec>, report: &mut Report) {
     let spec = &object.spec;
-    at_most(spec.hostnames.len(), MAX_ITEMS, "spec.hostnames", report);
-    at_most(spec.rules.len(), MAX_ITEMS, "spec.rules", report);
+    check_max_items(spec.hostnames.len(), MAX_ITEMS, "spec.hostnames", report);
+    check_max_items(spec.rules.len(), MAX_ITEMS, "spec.rules", report);
     let matches = spec.rules.iter().map(|it| it.matches.len());
-    at_most(matches.sum(), 128, "spec.rules[].matches", report);
+    check_max_items(matches.sum(), 128, "spec.rules[].matches", report);
     route(spec, report);
 }
 
 pub fn tls_route(object: &Object<RouteSpec>, report: &mut Report) {
     let spec = &object.spec;
-    at_most(spec.hostnames.len(), 1024, "spec.hostnames", report);
-    at_most(spec.rules.len(), 1, "spec.rules", report);
+    check_max_items(spec.hostnames.len(), 1024, "spec.hostnames", report);
+    check_max_items(spec.rules.len(), 1, "spec.rules", report);
     if spec.hostnames.is_empty() || spec.hostnames.iter().any(|it| host::is_address(it)) {
         report.required(
             "spec.hostnames",
@@ -33,7 +33,7 @@ pub fn tls_route(object: &Object<RouteSpec>, report: &mut Report) {
 }
 
 fn route(spec: &RouteSpec, report: &mut Report) {
-    at_most(spec.parent_refs.len(), 32, "spec.parentRefs", report);
+    check_max_items(spec.parent_refs.len(), 32, "spec.parentRefs", report);
     let parent_key = |it: &Reference| {
         format!(
             "{} {}/{} {}:{}",
@@ -44,13 +44,13 @@ fn route(spec: &RouteSpec, report: &mut Report) {
             it.port.unwrap_or(0)
         )
     };
-    unique(
+    check_unique(
         spec.parent_refs.iter().map(parent_key),
         "spec.parentRefs",
         report,
     );
     for (index, parent) in spec.parent_refs.iter().enumerate() {
-        let path = at("spec", "parentRefs", index);
+        let path = item_path("spec", "parentRefs", index);
         reference(parent, &path, report);
         if parent.kind == "Service" {
             report.warn(
@@ -60,20 +60,20 @@ fn route(spec: &RouteSpec, report: &mut Report) {
         }
     }
     for (index, name) in spec.hostnames.iter().enumerate() {
-        hostname(name, &at("spec", "hostnames", index), report);
+        hostname(name, &item_path("spec", "hostnames", index), report);
     }
-    for (index, one) in spec.rules.iter().enumerate() {
-        rule(one, &at("spec", "rules", index), report);
+    for (index, entry) in spec.rules.iter().enumerate() {
+        rule(entry, &item_path("spec", "rules", index), report);
     }
 }
 
 fn rule(rule: &Rule, path: &str, report: &mut Report) {
-    for (index, one) in rule.matches.iter().enumerate() {
-        matched(one, &at(path, "matches", index), report);
+    for (index, entry) in rule.matches.iter().enumerate() {
+        check_match(entry, &item_path(path, "matches", index), report);
     }
     filters(&rule.filters, rule, path, report);
     let field = format!("{path}.backendRefs");
-    at_most(rule.backend_refs.len(), MAX_ITEMS, &field, report);
+    check_max_items(rule.backend_refs.len(), MAX_ITEMS, &field, report);
     if !rule.backend_refs.is_empty() && rule.filters.iter().any(|it| it.request_redirect.is_some())
     {
         report.forbidden(
@@ -81,17 +81,17 @@ fn rule(rule: &Rule, path: &str, report: &mut Report) {
             "must not be used together with a RequestRedirect filter",
         );
     }
-    for (index, one) in rule.backend_refs.iter().enumerate() {
-        let path = at(path, "backendRefs", index);
-        backend(&one.to, &path, report);
-        filters(&one.filters, rule, &path, report);
-        if one.weight > 1_000_000 {
-            report.invalid(path + ".weight", one.weight, "must be from 0 to 1000000");
+    for (index, entry) in rule.backend_refs.iter().enumerate() {
+        let path = item_path(path, "backendRefs", index);
+        backend(&entry.to, &path, report);
+        filters(&entry.filters, rule, &path, report);
+        if entry.weight > 1_000_000 {
+            report.invalid(path + ".weight", entry.weight, "must be from 0 to 1000000");
         }
     }
-    if let (Some(all), Some(one)) = (rule.timeouts.request, rule.timeouts.backend_request)
+    if let (Some(all), Some(entry)) = (rule.timeouts.request, rule.timeouts.backend_request)
         && !all.is_zero()
-        && one.as_nanos() > all.as_nanos()
+        && entry.as_nanos() > all.as_nanos()
     {
         report.forbidden(
             format!("{path}.timeouts.backendRequest"),
@@ -100,9 +100,9 @@ fn rule(rule: &Rule, path: &str, report: &mut Report) {
     }
 }
 
-fn backend(named: &Reference, path: &str, report: &mut Report) {
-    reference(named, path, report);
-    if named.is("", "Service") && named.port.is_none() {
+fn backend(target: &Reference, path: &str, report: &mut Report) {
+    reference(target, path, report);
+    if target.is("", "Service") && target.port.is_none() {
         report.required(
             format!("{path}.port"),
             "a port is required for a Service reference",
@@ -116,11 +116,11 @@ fn regex(text: &str) -> Result<(), String> {
         .map_err(|error| error.to_string())
 }
 
-fn plain_path(text: &str) -> Result<(), String> {
-    let fits = |it: char| it.is_ascii_alphanumeric() || "-/._~!$&'()*+,;=:@%".contains(it);
+fn check_plain_path(text: &str) -> Result<(), String> {
+    let is_allowed = |it: char| it.is_ascii_alphanumeric() || "-/._~!$&'()*+,;=:@%".contains(it);
     let has_forbidden_part = ["//", "%2f", "%2F"].iter().any(|it| text.contains(it))
         || text.split('/').any(|it| it == "." || it == "..");
-    match text.starts_with('/') && text.chars().all(fits) && !has_forbidden_part {
+    match text.starts_with('/') && text.chars().all(is_allowed) && !has_forbidden_part {
         true => Ok(()),
         false => {
             Err("must be an absolute URL path without //, %2F, or . and .. segments".to_owned())
@@ -128,43 +128,51 @@ fn plain_path(text: &str) -> Result<(), String> {
     }
 }
 
-fn names<'a>(all: impl Iterator<Item = &'a String> + Clone, path: &str, report: &mut Report) {
-    at_most(all.clone().count(), MAX_ITEMS, path, report);
-    unique(all.clone().cloned(), path, report);
+fn check_header_names<'a>(
+    all: impl Iterator<Item = &'a String> + Clone,
+    path: &str,
+    report: &mut Report,
+) {
+    check_max_items(all.clone().count(), MAX_ITEMS, path, report);
+    check_unique(all.clone().cloned(), path, report);
     for name in all.filter(|it| !header::is_name(it)) {
         report.invalid(path, name.as_str(), "must be a valid HTTP header name");
     }
 }
 
-fn matched(matched: &Match, path: &str, report: &mut Report) {
-    if let Some(wanted) = &matched.path {
-        let result = match wanted.r#type.as_str() {
-            "RegularExpression" => regex(&wanted.value),
-            _ => plain_path(&wanted.value),
+fn check_match(matched: &Match, path: &str, report: &mut Report) {
+    if let Some(matcher) = &matched.path {
+        let result = match matcher.r#type.as_str() {
+            "RegularExpression" => regex(&matcher.value),
+            _ => check_plain_path(&matcher.value),
         };
-        report.check(&format!("{path}.path.value"), wanted.value.as_str(), result);
+        report.check(
+            &format!("{path}.path.value"),
+            matcher.value.as_str(),
+            result,
+        );
     }
     for (field, all) in [
         ("headers", &matched.headers),
         ("queryParams", &matched.query_params),
     ] {
         let path = format!("{path}.{field}");
-        names(all.iter().map(|it| &it.name), &path, report);
-        for one in all.iter().filter(|it| it.r#type == "RegularExpression") {
-            report.check(&path, one.value.as_str(), regex(&one.value));
+        check_header_names(all.iter().map(|it| &it.name), &path, report);
+        for entry in all.iter().filter(|it| it.r#type == "RegularExpression") {
+            report.check(&path, entry.value.as_str(), regex(&entry.value));
         }
     }
-    if let Some(Method::Grpc(wanted)) = &matched.method {
-        method(wanted, &format!("{path}.method"), report);
+    if let Some(Method::Grpc(matcher)) = &matched.method {
+        method(matcher, &format!("{path}.method"), report);
     }
 }
 
-fn method(wanted: &GrpcMethod, path: &str, report: &mut Report) {
-    if wanted.service.is_empty() && wanted.method.is_empty() {
+fn method(matcher: &GrpcMethod, path: &str, report: &mut Report) {
+    if matcher.service.is_empty() && matcher.method.is_empty() {
         report.required(path, "must specify a service, a method, or both");
     }
-    for (text, punctuation) in [(&wanted.service, "_."), (&wanted.method, "_")] {
-        if wanted.r#type == "RegularExpression" {
+    for (text, punctuation) in [(&matcher.service, "_."), (&matcher.method, "_")] {
+        if matcher.r#type == "RegularExpression" {
             report.check(path, text.as_str(), regex(text));
         } else if !text
             .chars()
@@ -181,11 +189,11 @@ fn method(wanted: &GrpcMethod, path: &str, report: &mut Report) {
 
 fn filters(all: &[Filter], rule: &Rule, path: &str, report: &mut Report) {
     let field = format!("{path}.filters");
-    at_most(all.len(), MAX_ITEMS, &field, report);
-    let once = all
+    check_max_items(all.len(), MAX_ITEMS, &field, report);
+    let non_repeatable = all
         .iter()
         .filter(|it| it.request_mirror.is_none() && it.extension_ref.is_none());
-    unique(once.map(|it| it.r#type.clone()), &field, report);
+    check_unique(non_repeatable.map(|it| it.r#type.clone()), &field, report);
     if all.iter().any(|it| it.request_redirect.is_some())
         && all.iter().any(|it| it.url_rewrite.is_some())
     {
@@ -194,13 +202,13 @@ fn filters(all: &[Filter], rule: &Rule, path: &str, report: &mut Report) {
             "RequestRedirect and URLRewrite filters must not be used together",
         );
     }
-    for (index, one) in all.iter().enumerate() {
-        filter(one, rule, &at(path, "filters", index), report);
+    for (index, entry) in all.iter().enumerate() {
+        filter(entry, rule, &item_path(path, "filters", index), report);
     }
 }
 
 fn filter(filter: &Filter, rule: &Rule, path: &str, report: &mut Report) {
-    let given = [
+    let variants = [
         (
             "RequestHeaderModifier",
             filter.request_header_modifier.is_some(),
@@ -215,15 +223,15 @@ fn filter(filter: &Filter, rule: &Rule, path: &str, report: &mut Report) {
         ("CORS", filter.cors.is_some()),
         ("ExtensionRef", filter.extension_ref.is_some()),
     ];
-    union(&filter.r#type, &given, path, report);
+    check_union(&filter.r#type, &variants, path, report);
     for HeaderModifier { set, add, remove } in filter
         .request_header_modifier
         .iter()
         .chain(&filter.response_header_modifier)
     {
-        names(set.iter().map(|it| &it.name), path, report);
-        names(add.iter().map(|it| &it.name), path, report);
-        names(remove.iter(), path, report);
+        check_header_names(set.iter().map(|it| &it.name), path, report);
+        check_header_names(add.iter().map(|it| &it.name), path, report);
+        check_header_names(remove.iter(), path, report);
     }
     if let Some(mirror) = &filter.request_mirror {
         let path = format!("{path}.requestMirror");
@@ -260,15 +268,15 @@ fn filter(filter: &Filter, rule: &Rule, path: &str, report: &mut Report) {
     }
 }
 
-fn union(chosen: &str, given: &[(&str, bool)], path: &str, report: &mut Report) {
-    if given
+fn check_union(selected_type: &str, variants: &[(&str, bool)], path: &str, report: &mut Report) {
+    if variants
         .iter()
-        .any(|(name, is_given)| (*name == chosen) != *is_given)
+        .any(|(name, is_set)| (*name == selected_type) != *is_set)
     {
         report.invalid(
             format!("{path}.type"),
-            chosen,
-            "the field for this type must be set, and no other",
+            selected_type,
+            "only the field that corresponds to this type may be set, and it is required",
         );
     }
 }
@@ -280,14 +288,14 @@ fn location(location: &Location, rule: &Rule, path: &str, report: &mut Report) {
         return;
     };
     let path = format!("{path}.path");
-    let of_prefix = modifier.replace_prefix_match.is_some();
-    let given = [
+    let replaces_prefix = modifier.replace_prefix_match.is_some();
+    let variants = [
         ("ReplaceFullPath", modifier.replace_full_path.is_some()),
-        ("ReplacePrefixMatch", of_prefix),
+        ("ReplacePrefixMatch", replaces_prefix),
     ];
-    union(&modifier.r#type, &given, &path, report);
-    let has_prefix = matches!(&rule.matches[..], [Match { path: Some(only), .. }] if only.r#type == "PathPrefix");
-    if of_prefix && !has_prefix {
+    check_union(&modifier.r#type, &variants, &path, report);
+    let has_prefix = matches!(&rule.matches[..], [Match { path: Some(path_match), .. }] if path_match.r#type == "PathPrefix");
+    if replaces_prefix && !has_prefix {
         report.forbidden(
             path,
             "replacePrefixMatch requires the rule to have exactly one match, of type PathPrefix",

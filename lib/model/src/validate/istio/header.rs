@@ -20,7 +20,7 @@ pub fn is_name(name: &str) -> bool {
 }
 
 /// Checks a header name in a match, which may also be an HTTP/2 pseudo-header or Istio's `@request.auth.claims...`.
-pub fn matched_name(name: &str) -> Check {
+pub fn check_match_name(name: &str) -> Check {
     if name.is_empty() {
         return Err("header name cannot be empty".to_owned());
     }
@@ -39,7 +39,7 @@ pub fn is_authority(name: &str) -> bool {
     name.eq_ignore_ascii_case("host") || name.eq_ignore_ascii_case(":authority")
 }
 
-fn set_in_request(name: &str) -> Check {
+fn check_request_header_name(name: &str) -> Check {
     if name.is_empty() {
         return Err("header name cannot be empty".to_owned());
     }
@@ -51,7 +51,7 @@ fn set_in_request(name: &str) -> Check {
     Ok(())
 }
 
-fn changed(name: &str) -> Check {
+fn check_modifiable_name(name: &str) -> Check {
     if name.is_empty() {
         return Err("header name cannot be empty".to_owned());
     }
@@ -69,22 +69,27 @@ fn changed(name: &str) -> Check {
 /// Validates the header operations of a route or destination.
 pub fn operations(headers: Option<&Headers>, path: &str, report: &mut Report) {
     let Some(headers) = headers else { return };
-    let mut side = |side: Option<&HeaderOperations>, which: &str, name_check: fn(&str) -> Check| {
-        let Some(side) = side else { return };
-        for (field, pairs) in [("add", &side.add), ("set", &side.set)] {
-            for (name, text) in pairs {
-                let path = format!("{path}.headers.{which}.{field}[{name}]");
-                report.check(&path, text.as_str(), name_check(name));
-                report.check(&path, text.as_str(), value(text));
+    let mut side =
+        |side: Option<&HeaderOperations>, direction: &str, name_check: fn(&str) -> Check| {
+            let Some(side) = side else { return };
+            for (field, pairs) in [("add", &side.add), ("set", &side.set)] {
+                for (name, text) in pairs {
+                    let path = format!("{path}.headers.{direction}.{field}[{name}]");
+                    report.check(&path, text.as_str(), name_check(name));
+                    report.check(&path, text.as_str(), value(text));
+                }
             }
-        }
-        for (index, name) in side.remove.iter().enumerate() {
-            let path = format!("{path}.headers.{which}.remove[{index}]");
-            report.check(&path, name.as_str(), changed(name));
-        }
-    };
-    side(headers.request.as_ref(), "request", set_in_request);
-    side(headers.response.as_ref(), "response", changed);
+            for (index, name) in side.remove.iter().enumerate() {
+                let path = format!("{path}.headers.{direction}.remove[{index}]");
+                report.check(&path, name.as_str(), check_modifiable_name(name));
+            }
+        };
+    side(
+        headers.request.as_ref(),
+        "request",
+        check_request_header_name,
+    );
+    side(headers.response.as_ref(), "response", check_modifiable_name);
 }
 
 /// Checks a header value, which may contain Envoy variables: `%NAME%`, `%NAME(argument)%` or `%NAME(["argument"])%`.
@@ -123,7 +128,7 @@ fn variables(text: &str) -> Check {
         let Some(close) = after.find(')') else {
             return invalid(&unterminated);
         };
-        let Some(percent) = after[close + 1..].find(|letter| letter != ' ') else {
+        let Some(percent) = after[close + 1..].find(|character| character != ' ') else {
             return invalid(&unterminated);
         };
         let after = &after[close + 1 + percent..];

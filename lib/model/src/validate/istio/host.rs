@@ -177,13 +177,14 @@ pub fn host_entry(entry: &str, is_gateway: bool, path: &str, report: &mut Report
                 let detail = "config namespace and dnsName in host entry cannot be empty";
                 return report.invalid(path, entry, detail);
             }
-            let (own, noun) = if is_gateway {
+            let (bare_namespace, noun) = if is_gateway {
                 (namespace, "gateway")
             } else {
                 (namespace.strip_prefix('~').unwrap_or(namespace), "sidecar")
             };
-            let known = matches!(own, "*" | ".") || own.is_empty() && !is_gateway;
-            if !known && !is_dns_label(own) {
+            let is_special =
+                matches!(bare_namespace, "*" | ".") || bare_namespace.is_empty() && !is_gateway;
+            if !is_special && !is_dns_label(bare_namespace) {
                 let detail = format!("invalid namespace value {namespace:?} in {noun}");
                 report.invalid(path, entry, detail);
             }
@@ -204,7 +205,7 @@ pub fn host_entry(entry: &str, is_gateway: bool, path: &str, report: &mut Report
 /// Validates gateway references: `namespace/name`, a plain name, or `mesh`.
 pub fn gateways(names: &[String], path: &str, report: &mut Report) {
     for (index, gateway) in names.iter().enumerate() {
-        let path = super::at(path, "gateways", index);
+        let path = super::item_path(path, "gateways", index);
         let Some((namespace, name)) = gateway.split_once('/') else {
             if let [name, namespace, ..] = gateway.split('.').collect::<Vec<_>>()[..] {
                 report.warn(
@@ -277,7 +278,7 @@ pub enum Exporter {
 pub fn export_to(namespace: &str, entries: &[String], exporter: Exporter, report: &mut Report) {
     let mut seen: BTreeSet<&str> = BTreeSet::new();
     for (index, entry) in entries.iter().enumerate() {
-        let path = super::at("spec", "exportTo", index);
+        let path = super::item_path("spec", "exportTo", index);
         let key = if entry == "." { namespace } else { entry };
         if !seen.insert(key) {
             let detail = if entry == "." {
@@ -327,7 +328,7 @@ pub fn overlap(one: &str, other: &str) -> bool {
     }
 }
 
-/// Returns true if `other` matches every name that `one` matches.
+/// Returns true if the hostname pattern `other` matches every name that the pattern `one` matches.
 pub fn is_within(one: &str, other: &str) -> bool {
     match (one.strip_prefix('*'), other.strip_prefix('*')) {
         (Some(one), Some(other)) => one.ends_with(other),
@@ -337,7 +338,7 @@ pub fn is_within(one: &str, other: &str) -> bool {
     }
 }
 
-/// The classes into which Istio's protocol names fall.
+/// The category of an Istio protocol name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     Http,
@@ -347,7 +348,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Parses a protocol name. Returns `None` if Istio does not know it.
+    /// Parses a protocol name. Returns `None` if it is not an Istio protocol.
     pub fn parse(text: &str) -> Option<Protocol> {
         match text.to_ascii_lowercase().as_str() {
             "http" | "http2" | "grpc" | "grpc-web" | "http_proxy" => Some(Protocol::Http),

@@ -7,8 +7,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use trireme_re2::compile_full_match;
 
 use super::host::Check;
-use super::virtual_service::{destination, weighted};
-use super::{Report, at, header, host};
+use super::virtual_service::{check_weights, destination};
+use super::{Report, header, host, item_path};
 use crate::istio::{
     CorsPolicy, FaultAbort, FaultDelay, Headers, HttpDirectResponse, HttpFaultInjection,
     HttpMatchRequest, HttpRedirect, HttpRetry, HttpRewrite, HttpRoute, Percent, StringMatch,
@@ -45,8 +45,8 @@ const CORS_METHODS: [&str; 10] = [
 ];
 pub fn check(route: &HttpRoute, is_delegate: bool, path: &str, report: &mut Report) {
     conflicts(route, is_delegate, path, report);
-    for (index, matched) in route.r#match.iter().enumerate() {
-        matches(matched, &at(path, "match", index), report);
+    for (index, request_match) in route.r#match.iter().enumerate() {
+        matches(request_match, &item_path(path, "match", index), report);
     }
     header::operations(route.headers.as_ref(), path, report);
     cors(route.cors_policy.as_ref(), path, report);
@@ -57,11 +57,11 @@ pub fn check(route: &HttpRoute, is_delegate: bool, path: &str, report: &mut Repo
     retries(route.retries.as_ref(), path, report);
     rewrite(route.rewrite.as_ref(), path, report);
     authority(route, path, report);
-    weighted(route.route.iter().map(|each| each.weight), path, report);
-    for (index, each) in route.route.iter().enumerate() {
-        let path = at(path, "route", index);
-        header::operations(each.headers.as_ref(), &path, report);
-        destination(&each.destination, &format!("{path}.destination"), report);
+    check_weights(route.route.iter().map(|entry| entry.weight), path, report);
+    for (index, entry) in route.route.iter().enumerate() {
+        let path = item_path(path, "route", index);
+        header::operations(entry.headers.as_ref(), &path, report);
+        destination(&entry.destination, &format!("{path}.destination"), report);
     }
 }
 
@@ -71,11 +71,11 @@ fn conflicts(route: &HttpRoute, is_delegate: bool, path: &str, report: &mut Repo
             let detail = "delegate HTTP route cannot contain delegate";
             return report.forbidden(format!("{path}.delegate"), detail);
         }
-        for (field, given) in [
+        for (field, is_set) in [
             ("redirect", route.redirect.is_some()),
             ("route", !route.route.is_empty()),
         ] {
-            if given {
+            if is_set {
                 let detail = format!("root HTTP route {} must not specify {field}", route.name);
                 report.forbidden(format!("{path}.{field}"), detail);
             }
@@ -108,8 +108,8 @@ fn conflicts(route: &HttpRoute, is_delegate: bool, path: &str, report: &mut Repo
     };
     match action {
         Some(action) => {
-            for (field, given, message) in others {
-                if given {
+            for (field, is_set, message) in others {
+                if is_set {
                     report.forbidden(format!("{path}.{field}"), format!("{message} {action}"));
                 }
             }
@@ -129,43 +129,43 @@ fn conflicts(route: &HttpRoute, is_delegate: bool, path: &str, report: &mut Repo
     }
 }
 
-fn matches(matched: &HttpMatchRequest, path: &str, report: &mut Report) {
+fn matches(request_match: &HttpMatchRequest, path: &str, report: &mut Report) {
     let headers = |field: &str, headers: &BTreeMap<String, StringMatch>, report: &mut Report| {
         for (name, text) in headers {
             let path = format!("{path}.{field}[{name}]");
-            report.check(&path, name.as_str(), header::matched_name(name));
+            report.check(&path, name.as_str(), header::check_match_name(name));
             // In `withoutHeaders`, Istio treats the regex `*` as a test for the header's presence.
             if !(field == "withoutHeaders" && *text == StringMatch::Regex("*".to_owned())) {
                 string_match(Some(text), &path, field, false, report);
             }
         }
     };
-    headers("headers", &matched.headers, report);
-    headers("withoutHeaders", &matched.without_headers, report);
+    headers("headers", &request_match.headers, report);
+    headers("withoutHeaders", &request_match.without_headers, report);
     for (field, text) in [
-        ("uri", &matched.uri),
-        ("scheme", &matched.scheme),
-        ("method", &matched.method),
-        ("authority", &matched.authority),
+        ("uri", &request_match.uri),
+        ("scheme", &request_match.scheme),
+        ("method", &request_match.method),
+        ("authority", &request_match.authority),
     ] {
         let path = format!("{path}.{field}");
         string_match(text.as_ref(), &path, field, field == "uri", report);
     }
-    for (name, text) in &matched.query_params {
+    for (name, text) in &request_match.query_params {
         let path = format!("{path}.queryParams[{name}]");
         string_match(Some(text), &path, "queryParams", false, report);
     }
-    if matched.port != 0 {
-        let port = matched.port;
+    if request_match.port != 0 {
+        let port = request_match.port;
         report.check(&format!("{path}.port"), port, host::port(port.into()));
     }
     host::label_map(
-        &matched.source_labels,
+        &request_match.source_labels,
         &format!("{path}.sourceLabels"),
         report,
     );
-    host::gateways(&matched.gateways, path, report);
-    let namespace = matched.source_namespace.as_str();
+    host::gateways(&request_match.gateways, path, report);
+    let namespace = request_match.source_namespace.as_str();
     if !namespace.is_empty() && !host::is_dns_label(namespace) {
         let detail = format!("sourceNamespace match {namespace} is invalid");
         report.invalid(format!("{path}.sourceNamespace"), namespace, detail);
@@ -175,37 +175,37 @@ fn matches(matched: &HttpMatchRequest, path: &str, report: &mut Report) {
 fn string_match(
     text: Option<&StringMatch>,
     path: &str,
-    what: &str,
-    empty_prefix: bool,
+    field_name: &str,
+    allow_empty_prefix: bool,
     report: &mut Report,
 ) {
     match text {
-        Some(StringMatch::Prefix(prefix)) if prefix.is_empty() && !empty_prefix => {
-            let detail = format!("{what:?}: prefix string match should not be empty");
+        Some(StringMatch::Prefix(prefix)) if prefix.is_empty() && !allow_empty_prefix => {
+            let detail = format!("{field_name:?}: prefix string match should not be empty");
             report.invalid(format!("{path}.prefix"), "", detail);
         }
         Some(StringMatch::Regex(pattern)) if pattern.is_empty() => {
-            let detail = format!("{what:?}: regex string match should not be empty");
+            let detail = format!("{field_name:?}: regex string match should not be empty");
             report.invalid(format!("{path}.regex"), "", detail);
         }
         Some(StringMatch::Regex(pattern)) => {
-            let fault = regex(pattern, what);
+            let fault = regex(pattern, field_name);
             report.check(&format!("{path}.regex"), pattern.as_str(), fault);
         }
         _ => {}
     }
 }
 
-fn regex(pattern: &str, what: &str) -> Check {
+fn regex(pattern: &str, field_name: &str) -> Check {
     if pattern.len() > REGEX_MAX_BYTES {
         return Err(format!(
-            "{what:?}: regex is too large, max length allowed is {REGEX_MAX_BYTES}"
+            "{field_name:?}: regex is too large, max length allowed is {REGEX_MAX_BYTES}"
         ));
     }
     match compile_full_match(pattern) {
         Ok(_) => Ok(()),
         Err(error) => Err(format!(
-            "{what:?}: {error}; Istio uses RE2 style regex-based match (https://github.com/google/re2/wiki/Syntax)"
+            "{field_name:?}: {error}; Istio uses RE2 style regex-based match (https://github.com/google/re2/wiki/Syntax)"
         )),
     }
 }
@@ -214,7 +214,7 @@ fn cors(policy: Option<&CorsPolicy>, path: &str, report: &mut Report) {
     let Some(policy) = policy else { return };
     let path = format!("{path}.corsPolicy");
     for (index, origin) in policy.allow_origins.iter().enumerate() {
-        let path = at(&path, "allowOrigins", index);
+        let path = item_path(&path, "allowOrigins", index);
         let text = match origin {
             StringMatch::Present => "",
             StringMatch::Exact(text) | StringMatch::Prefix(text) | StringMatch::Regex(text) => text,
@@ -229,7 +229,11 @@ fn cors(policy: Option<&CorsPolicy>, path: &str, report: &mut Report) {
     for (index, method) in policy.allow_methods.iter().enumerate() {
         if !CORS_METHODS.contains(&method.as_str()) {
             let detail = format!("{method:?} is not a supported HTTP method");
-            report.invalid(at(&path, "allowMethods", index), method.as_str(), detail);
+            report.invalid(
+                item_path(&path, "allowMethods", index),
+                method.as_str(),
+                detail,
+            );
         }
     }
     for (field, names) in [
@@ -244,7 +248,7 @@ fn cors(policy: Option<&CorsPolicy>, path: &str, report: &mut Report) {
             } else {
                 continue;
             };
-            report.invalid(at(&path, field, index), name.as_str(), fault);
+            report.invalid(item_path(&path, field, index), name.as_str(), fault);
         }
     }
     if let Some(age) = policy.max_age
@@ -321,19 +325,21 @@ fn percentage(percentage: Option<&Percent>, path: &str, report: &mut Report) {
 }
 
 fn mirrors(route: &HttpRoute, path: &str, report: &mut Report) {
-    let bounds = |percent: Option<&Percent>, path: String, what: &str, report: &mut Report| {
-        let Some(Percent { value }) = percent else {
-            return;
+    let bounds =
+        |percent: Option<&Percent>, path: String, field_name: &str, report: &mut Report| {
+            let Some(Percent { value }) = percent else {
+                return;
+            };
+            let value = *value;
+            if value > 100.0 {
+                let detail =
+                    format!("{field_name} must have a max value of 100 (it has {value:.6})");
+                report.invalid(path, value, detail);
+            } else if value < 0.0 {
+                let detail = format!("{field_name} must have a min value of 0 (it has {value:.6})");
+                report.invalid(path, value, detail);
+            }
         };
-        let value = *value;
-        if value > 100.0 {
-            let detail = format!("{what} must have a max value of 100 (it has {value:.6})");
-            report.invalid(path, value, detail);
-        } else if value < 0.0 {
-            let detail = format!("{what} must have a min value of 0 (it has {value:.6})");
-            report.invalid(path, value, detail);
-        }
-    };
     bounds(
         route.mirror_percentage.as_ref(),
         format!("{path}.mirrorPercentage.value"),
@@ -344,7 +350,7 @@ fn mirrors(route: &HttpRoute, path: &str, report: &mut Report) {
         destination(mirror, &format!("{path}.mirror"), report);
     }
     for (index, mirror) in route.mirrors.iter().enumerate() {
-        let path = at(path, "mirrors", index);
+        let path = item_path(path, "mirrors", index);
         destination(&mirror.destination, &format!("{path}.destination"), report);
         bounds(
             mirror.percentage.as_ref(),
@@ -367,8 +373,8 @@ fn redirect(
         let detail = "redirect may only specify one of uri or prefix_rewrite";
         report.forbidden(format!("{path}.prefixRewrite"), detail);
     }
-    let other_match = |matched: &HttpMatchRequest| {
-        matched
+    let other_match = |request_match: &HttpMatchRequest| {
+        request_match
             .uri
             .as_ref()
             .is_some_and(|uri| !matches!(uri, StringMatch::Prefix(_)))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Report, at};
+use super::{Report, item_path};
 use crate::istio::{
     ConsistentHash, LoadBalancerSettings, LocalityFailover, LocalityLbSetting, Warmup,
     ZoneAwareLbSetting,
@@ -56,8 +56,13 @@ pub fn check(
     }
 }
 
-fn needs_outlier_detection(fails_over: bool, has: bool, path: &str, report: &mut Report) {
-    if fails_over && !has {
+fn needs_outlier_detection(
+    fails_over: bool,
+    has_outlier_detection: bool,
+    path: &str,
+    report: &mut Report,
+) {
+    if fails_over && !has_outlier_detection {
         report.warn(
             path,
             "outlier detection policy must be provided for failover",
@@ -71,7 +76,7 @@ fn consistent_hash(hash: &ConsistentHash, path: &str, report: &mut Report) {
         for (index, attribute) in cookie.attributes.iter().enumerate() {
             let name = attribute.name.as_str();
             if !names.insert(name) {
-                let path = at(&format!("{path}.httpCookie"), "attributes", index);
+                let path = item_path(&format!("{path}.httpCookie"), "attributes", index);
                 let detail = format!("duplicate cookie attribute name: {name}");
                 report.invalid(format!("{path}.name"), name, detail);
             }
@@ -110,13 +115,13 @@ fn locality(setting: &LocalityLbSetting, path: &str, report: &mut Report) {
                 let detail = format!(
                     "can not simultaneously set 'failover' and topology label '{label}' in 'failover_priority'"
                 );
-                report.forbidden(at(path, "failoverPriority", index), detail);
+                report.forbidden(item_path(path, "failoverPriority", index), detail);
             }
         }
     }
     let mut sources = Vec::new();
     for (index, distribute) in setting.distribute.iter().enumerate() {
-        let path = at(path, "distribute", index);
+        let path = item_path(path, "distribute", index);
         sources.push(distribute.from.as_str());
         let mut total: u64 = 0;
         for (locality_name, weight) in &distribute.to {
@@ -145,23 +150,27 @@ fn locality(setting: &LocalityLbSetting, path: &str, report: &mut Report) {
 
 fn failover(
     rules: &[LocalityFailover],
-    what: &str,
+    subject: &str,
     region_detail: &str,
     path: &str,
     report: &mut Report,
 ) {
     for (index, rule) in rules.iter().enumerate() {
-        let path = at(path, "failover", index);
+        let path = item_path(path, "failover", index);
         let parts = [rule.from.as_str(), rule.to.as_str()];
         if rule.from == rule.to {
-            let detail = format!("{what} settings must specify different regions");
+            let detail = format!("{subject} settings must specify different regions");
             report.invalid(&path, rule.from.as_str(), detail);
         }
         if parts.iter().any(|part| part.contains('/')) {
-            report.invalid(&path, parts.join(" to "), format!("{what} {region_detail}"));
+            report.invalid(
+                &path,
+                parts.join(" to "),
+                format!("{subject} {region_detail}"),
+            );
         }
         if parts.iter().any(|part| part.contains('*')) {
-            let detail = format!("{what} region should not contain '*' wildcard");
+            let detail = format!("{subject} region should not contain '*' wildcard");
             report.invalid(&path, parts.join(" to "), detail);
         }
     }
@@ -173,14 +182,15 @@ fn zone_aware(setting: &ZoneAwareLbSetting, path: &str, report: &mut Report) {
             let detail = format!(
                 "'failover_priority' for zone aware lb must not use topology label '{label}'; region- and zone-level routing are handled automatically"
             );
-            report.forbidden(at(path, "failoverPriority", index), detail);
+            report.forbidden(item_path(path, "failoverPriority", index), detail);
         }
     }
-    let words = "only specifies region; zone and subzone failover are handled automatically";
+    let region_detail =
+        "only specifies region; zone and subzone failover are handled automatically";
     failover(
         &setting.failover,
         "zone aware lb failover",
-        words,
+        region_detail,
         path,
         report,
     );
@@ -203,14 +213,16 @@ fn check_localities(localities: &[&str], path: &str, report: &mut Report) {
                 format!("locality {locality_name} must not contain empty region/zone/subzone info");
             return report.invalid(path, *locality_name, detail);
         }
-        let own: Vec<&str> = parts.into_iter().take_while(|part| *part != "*").collect();
-        let own_prefixes: Vec<Vec<&str>> = (0..=own.len()).map(|end| own[..end].to_vec()).collect();
-        if prefixes.contains(&own) || own_prefixes.iter().any(|it| seen.contains(it)) {
+        let segments: Vec<&str> = parts.into_iter().take_while(|part| *part != "*").collect();
+        let segment_prefixes: Vec<Vec<&str>> = (0..=segments.len())
+            .map(|end| segments[..end].to_vec())
+            .collect();
+        if prefixes.contains(&segments) || segment_prefixes.iter().any(|it| seen.contains(it)) {
             let detail = format!("locality {locality_name} overlap with previous specified ones");
             return report.invalid(path, *locality_name, detail);
         }
-        prefixes.extend(own_prefixes);
-        seen.insert(own);
+        prefixes.extend(segment_prefixes);
+        seen.insert(segments);
     }
 }
 

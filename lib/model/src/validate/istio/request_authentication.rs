@@ -3,13 +3,13 @@
 use serde_json::Value;
 
 use super::authorization_policy::check_target;
-use super::{Report, at, header};
+use super::{Report, header, item_path};
 use crate::istio::{JwtRule, RequestAuthenticationSpec};
 
 pub fn check(spec: &RequestAuthenticationSpec, report: &mut Report) {
     check_target(spec, report);
     for (index, rule) in spec.jwt_rules.iter().enumerate() {
-        check_rule(rule, &at("spec", "jwtRules", index), report);
+        check_rule(rule, &item_path("spec", "jwtRules", index), report);
     }
 }
 
@@ -41,20 +41,20 @@ pub(super) fn check_rule(rule: &JwtRule, path: &str, report: &mut Report) {
             "must be https://HOST/PATH or http://HOST/PATH",
         );
     }
-    for (what, values) in [
+    for (noun, values) in [
         ("an audience", &rule.audiences),
         ("a parameter", &rule.from_params),
         ("a cookie", &rule.from_cookies),
         ("a claim", &rule.space_delimited_claims),
     ] {
         if values.iter().any(String::is_empty) {
-            report.invalid(path, "", format!("the name of {what} must not be empty"));
+            report.invalid(path, "", format!("the name of {noun} must not be empty"));
         }
     }
-    let read = rule.from_headers.iter().map(|it| &it.name);
-    let written = rule.output_claim_to_headers.iter().map(|it| &it.header);
+    let input_headers = rule.from_headers.iter().map(|it| &it.name);
+    let output_headers = rule.output_claim_to_headers.iter().map(|it| &it.header);
     let payload = Some(&rule.output_payload_to_header).filter(|it| !it.is_empty());
-    for name in read.chain(written).chain(payload) {
+    for name in input_headers.chain(output_headers).chain(payload) {
         if !header::is_name(name) || header::is_authority(name) {
             report.invalid(
                 path,

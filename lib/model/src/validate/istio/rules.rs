@@ -24,8 +24,8 @@ pub fn check(definition: &str, object: &Value, report: &mut Report) {
     }
 }
 
-fn message(of: &Type, map: &Map<String, Value>, path: &str, report: &mut Report) {
-    for field in &of.fields {
+fn message(message_type: &Type, map: &Map<String, Value>, path: &str, report: &mut Report) {
+    for field in &message_type.fields {
         let path = format!("{path}.{}", field.name);
         match map.get(field.name) {
             Some(value) => values(field, value, &path, report),
@@ -33,7 +33,7 @@ fn message(of: &Type, map: &Map<String, Value>, path: &str, report: &mut Report)
             None => {}
         }
     }
-    let mut groups: Vec<&str> = of
+    let mut groups: Vec<&str> = message_type
         .fields
         .iter()
         .map(|field| field.one_of)
@@ -41,14 +41,17 @@ fn message(of: &Type, map: &Map<String, Value>, path: &str, report: &mut Report)
         .collect();
     groups.dedup();
     for group in groups {
-        let given: Vec<&str> = of
+        let specified: Vec<&str> = message_type
             .fields
             .iter()
             .filter(|field| field.one_of == group && map.contains_key(field.name))
             .map(|field| field.name)
             .collect();
-        if given.len() > 1 {
-            report.forbidden(path, format!("only one of {} may be set", given.join(", ")));
+        if specified.len() > 1 {
+            report.forbidden(
+                path,
+                format!("only one of {} may be set", specified.join(", ")),
+            );
         }
     }
 }
@@ -82,9 +85,9 @@ fn check_value(field: &Field, value: &Value, path: &str, report: &mut Report) {
     match &field.rule {
         Rule::None => {}
         Rule::OneOf(allowed) => {
-            let given = value.as_str().unwrap_or_default();
-            if !allowed.contains(&given) {
-                let error = FieldError::not_supported(path, given, allowed);
+            let specified = value.as_str().unwrap_or_default();
+            if !allowed.contains(&specified) {
+                let error = FieldError::not_supported(path, specified, allowed);
                 report.errors.push(error);
             }
         }

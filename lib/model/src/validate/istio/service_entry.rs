@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::host::{self, Exporter, Protocol};
-use super::{Report, at};
+use super::{Report, item_path};
 use crate::istio::{Resolution, ServiceEntrySpec, WorkloadEntrySpec};
 
 pub fn check(spec: &ServiceEntrySpec, namespace: &str, report: &mut Report) {
@@ -24,15 +24,15 @@ pub fn check(spec: &ServiceEntrySpec, namespace: &str, report: &mut Report) {
     addresses(spec, report);
     let ports = ports(spec, report);
     match spec.resolution {
-        Resolution::None => no_resolution(spec, report),
+        Resolution::None => check_none_resolution(spec, report),
         Resolution::Static => {
-            for (index, each) in spec.endpoints.iter().enumerate() {
-                let path = at("spec", "endpoints", index);
-                endpoint(each, &path, Some(&ports), false, report);
+            for (index, entry) in spec.endpoints.iter().enumerate() {
+                let path = item_path("spec", "endpoints", index);
+                endpoint(entry, &path, Some(&ports), false, report);
             }
         }
-        Resolution::Dns | Resolution::DnsRoundRobin => by_dns(spec, &ports, report),
-        Resolution::DynamicDns => dynamic(spec, report),
+        Resolution::Dns | Resolution::DnsRoundRobin => check_dns_resolution(spec, &ports, report),
+        Resolution::DynamicDns => check_dynamic_dns_resolution(spec, report),
     }
     if spec.resolution != Resolution::None && spec.hosts.len() > 1 {
         let routes_by_host =
@@ -42,11 +42,11 @@ pub fn check(spec: &ServiceEntrySpec, namespace: &str, report: &mut Report) {
             .iter()
             .position(|port| !routes_by_host(&port.protocol))
         {
-            let path = format!("{}.protocol", at("spec", "ports", index));
-            let given = spec.ports[index].protocol.as_str();
+            let path = format!("{}.protocol", item_path("spec", "ports", index));
+            let protocol = spec.ports[index].protocol.as_str();
             report.invalid(
                 path,
-                given,
+                protocol,
                 "multiple hosts provided with non-HTTP, non-TLS ports",
             );
         }
@@ -55,7 +55,7 @@ pub fn check(spec: &ServiceEntrySpec, namespace: &str, report: &mut Report) {
 }
 
 /// Returns the resolution mode's name as used in Istio's messages.
-fn name_of(resolution: Resolution) -> &'static str {
+fn resolution_name(resolution: Resolution) -> &'static str {
     match resolution {
         Resolution::None => "NONE",
         Resolution::Static => "STATIC",
@@ -67,7 +67,7 @@ fn name_of(resolution: Resolution) -> &'static str {
 
 fn hosts(spec: &ServiceEntrySpec, report: &mut Report) {
     for (index, name) in spec.hosts.iter().enumerate() {
-        let path = at("spec", "hosts", index);
+        let path = item_path("spec", "hosts", index);
         if name == "*" {
             report.invalid(path, name.as_str(), format!("invalid host {name}"));
             continue;
@@ -81,7 +81,7 @@ fn hosts(spec: &ServiceEntrySpec, report: &mut Report) {
 
 fn addresses(spec: &ServiceEntrySpec, report: &mut Report) {
     for (index, address) in spec.addresses.iter().enumerate() {
-        let path = at("spec", "addresses", index);
+        let path = item_path("spec", "addresses", index);
         report.check(&path, address.as_str(), host::subnet(address));
         if address.contains('/')
             && !matches!(spec.resolution, Resolution::None | Resolution::Static)
@@ -97,7 +97,7 @@ fn ports(spec: &ServiceEntrySpec, report: &mut Report) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut numbers = BTreeSet::new();
     for (index, port) in spec.ports.iter().enumerate() {
-        let path = at("spec", "ports", index);
+        let path = item_path("spec", "ports", index);
         let (name, number) = (port.name.as_str(), port.number);
         if !names.insert(name.to_owned()) {
             let detail = format!("service entry port name {name:?} already defined");
@@ -130,7 +130,7 @@ fn ports(spec: &ServiceEntrySpec, report: &mut Report) -> BTreeSet<String> {
     names
 }
 
-fn no_resolution(spec: &ServiceEntrySpec, report: &mut Report) {
+fn check_none_resolution(spec: &ServiceEntrySpec, report: &mut Report) {
     if !spec.endpoints.is_empty() {
         let detail = "no endpoints should be provided for resolution type none";
         report.forbidden("spec.endpoints", detail);
@@ -141,15 +141,15 @@ fn no_resolution(spec: &ServiceEntrySpec, report: &mut Report) {
     }
 }
 
-fn by_dns(spec: &ServiceEntrySpec, ports: &BTreeSet<String>, report: &mut Report) {
-    let resolution = name_of(spec.resolution);
+fn check_dns_resolution(spec: &ServiceEntrySpec, ports: &BTreeSet<String>, report: &mut Report) {
+    let resolution = resolution_name(spec.resolution);
     if spec.endpoints.is_empty() {
         for (index, name) in spec.hosts.iter().enumerate() {
             if let Err(error) = host::domain(name) {
                 let detail = format!(
                     "hosts must be FQDN or contain only prefix wildcards if no endpoints are provided for resolution mode {resolution}, {error}"
                 );
-                report.invalid(at("spec", "hosts", index), name.as_str(), detail);
+                report.invalid(item_path("spec", "hosts", index), name.as_str(), detail);
                 break;
             }
         }
@@ -158,16 +158,16 @@ fn by_dns(spec: &ServiceEntrySpec, ports: &BTreeSet<String>, report: &mut Report
         let detail = format!("there must only be 0 or 1 endpoint for resolution mode {resolution}");
         report.forbidden("spec.endpoints", detail);
     }
-    for (index, each) in spec.endpoints.iter().enumerate() {
-        let path = at("spec", "endpoints", index);
-        let address = each.address.as_str();
+    for (index, entry) in spec.endpoints.iter().enumerate() {
+        let path = item_path("spec", "endpoints", index);
+        let address = entry.address.as_str();
         if !host::is_address(address) && host::domain(address).is_err() {
             let detail =
                 format!("endpoint address {address:?} is not a valid FQDN or an IP address");
             report.invalid(format!("{path}.address"), address, detail);
         }
-        host::label_map(&each.labels, &format!("{path}.labels"), report);
-        endpoint_ports(each, &path, Some(ports), report);
+        host::label_map(&entry.labels, &format!("{path}.labels"), report);
+        endpoint_ports(entry, &path, Some(ports), report);
     }
     let by_address =
         |name: &str| matches!(Protocol::parse(name), Some(Protocol::Tcp | Protocol::Tls));
@@ -182,12 +182,12 @@ fn by_dns(spec: &ServiceEntrySpec, ports: &BTreeSet<String>, report: &mut Report
     }
 }
 
-fn dynamic(spec: &ServiceEntrySpec, report: &mut Report) {
-    let resolution = name_of(spec.resolution);
+fn check_dynamic_dns_resolution(spec: &ServiceEntrySpec, report: &mut Report) {
+    let resolution = resolution_name(spec.resolution);
     for (index, name) in spec.hosts.iter().enumerate() {
         if !name.starts_with('*') {
             let detail = format!("host must be wildcarded for resolution mode {resolution}");
-            report.invalid(at("spec", "hosts", index), name.as_str(), detail);
+            report.invalid(item_path("spec", "hosts", index), name.as_str(), detail);
         }
     }
     if !spec.addresses.is_empty() {
@@ -199,12 +199,12 @@ fn dynamic(spec: &ServiceEntrySpec, report: &mut Report) {
         report.forbidden("spec.endpoints", detail);
     }
     for (index, port) in spec.ports.iter().enumerate() {
-        let known = ["http", "tls", "grpc", "http2"];
-        if !known.contains(&port.protocol.to_ascii_lowercase().as_str()) {
+        let supported = ["http", "tls", "grpc", "http2"];
+        if !supported.contains(&port.protocol.to_ascii_lowercase().as_str()) {
             let detail = format!(
                 "only HTTP, TLS, GRPC, and HTTP2 protocols are supported for resolution type {resolution}"
             );
-            let path = format!("{}.protocol", at("spec", "ports", index));
+            let path = format!("{}.protocol", item_path("spec", "ports", index));
             report.invalid(path, port.protocol.as_str(), detail);
         }
     }

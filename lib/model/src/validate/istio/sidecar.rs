@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::host::{self, Protocol};
-use super::{Report, at, tls, traffic_policy, virtual_service};
+use super::{Report, item_path, tls, traffic_policy, virtual_service};
 use crate::istio::{
     CaptureMode, EgressListener, IngressListener, OutboundTrafficMode, OutboundTrafficPolicy,
     ServerTlsMode, SidecarPort, SidecarSpec,
@@ -31,7 +31,7 @@ pub fn check(spec: &SidecarSpec, namespace: &str, report: &mut Report) {
         ingress(
             listener,
             &mut numbers,
-            &at("spec", "ingress", index),
+            &item_path("spec", "ingress", index),
             report,
         );
     }
@@ -82,19 +82,19 @@ fn ingress(
     path: &str,
     report: &mut Report,
 ) {
-    let Some(own) = &listener.port else {
+    let Some(declared) = &listener.port else {
         let detail = "sidecar: port is required for ingress listeners";
         return report.required(format!("{path}.port"), detail);
     };
-    port(own, &format!("{path}.port"), report);
-    number(own, numbers, &format!("{path}.port"), report);
+    port(declared, &format!("{path}.port"), report);
+    number(declared, numbers, &format!("{path}.port"), report);
     bind(&listener.bind, path, report);
     if !listener.default_endpoint.is_empty() {
         default_endpoint(&listener.default_endpoint, path, report);
     }
     if let Some(settings) = &listener.tls {
         let field = format!("{path}.tls");
-        for (name, given, detail) in [
+        for (name, is_set, detail) in [
             (
                 "subjectAltNames",
                 !settings.subject_alt_names.is_empty(),
@@ -121,7 +121,7 @@ fn ingress(
                 "sidecar: tls_certificates is not currently supported",
             ),
         ] {
-            if given {
+            if is_set {
                 report.forbidden(format!("{field}.{name}"), detail);
             }
         }
@@ -134,7 +134,7 @@ fn ingress(
             let detail = format!("cannot set mode to {mode} in sidecar ingress tls");
             report.invalid(format!("{field}.mode"), mode, detail);
         }
-        if Protocol::parse(&own.protocol) != Some(Protocol::Tls) {
+        if Protocol::parse(&declared.protocol) != Some(Protocol::Tls) {
             let detail = "server cannot have TLS settings for non HTTPS/TLS ports";
             report.forbidden(field.as_str(), detail);
         }
@@ -143,11 +143,11 @@ fn ingress(
     let pool = listener.connection_pool.as_ref();
     traffic_policy::connection_pool(pool, &format!("{path}.connectionPool"), report);
     if pool.is_some_and(|pool| pool.http.is_some())
-        && Protocol::parse(&own.protocol) != Some(Protocol::Http)
+        && Protocol::parse(&declared.protocol) != Some(Protocol::Http)
     {
         let detail = format!(
             "sidecar: HTTP connection pool settings are configured for port {} ({:?}) but its protocol is not HTTP ({}); only TCP settings will apply",
-            own.number, own.name, own.protocol
+            declared.number, declared.name, declared.protocol
         );
         report.warn(&format!("{path}.connectionPool.http"), detail);
     }
@@ -158,11 +158,11 @@ fn default_endpoint(endpoint: &str, path: &str, report: &mut Report) {
     if let Some(file) = endpoint.strip_prefix("unix://") {
         return report.check(&field, endpoint, host::unix_path(file));
     }
-    let Some((own, port)) = endpoint.rsplit_once(':') else {
+    let Some((declared, port)) = endpoint.rsplit_once(':') else {
         let detail = format!("address {endpoint}: missing port in address");
         return report.invalid(field, endpoint, detail);
     };
-    if !matches!(own, "" | "127.0.0.1" | "0.0.0.0" | "[::1]" | "[::]") {
+    if !matches!(declared, "" | "127.0.0.1" | "0.0.0.0" | "[::1]" | "[::]") {
         let detail = "sidecar: defaultEndpoint must be of form 127.0.0.1:<port>,0.0.0.0:<port>,[::1]:port,[::]:port,unix://filepath or unset";
         report.invalid(&field, endpoint, detail);
     }
@@ -179,20 +179,20 @@ fn egress_listeners(listeners: &[EgressListener], namespace: &str, report: &mut 
     let mut numbers = BTreeSet::new();
     let mut sockets = BTreeSet::new();
     for (index, listener) in listeners.iter().enumerate() {
-        let path = at("spec", "egress", index);
+        let path = item_path("spec", "egress", index);
         match &listener.port {
             None if index + 1 < listeners.len() => {
                 let detail = "sidecar: the egress listener with empty port should be the last listener in the list";
                 report.required(format!("{path}.port"), detail);
             }
             None => {}
-            Some(own) => {
+            Some(declared) => {
                 let field = format!("{path}.port");
-                port(own, &field, report);
-                if own.number == 0 {
+                port(declared, &field, report);
+                if declared.number == 0 {
                     unix_listener(listener, &mut sockets, &path, report);
                 } else {
-                    number(own, &mut numbers, &field, report);
+                    number(declared, &mut numbers, &field, report);
                     bind(&listener.bind, &path, report);
                 }
             }
@@ -229,16 +229,16 @@ fn unix_listener<'a>(
 fn hosts(listener: &EgressListener, namespace: &str, path: &str, report: &mut Report) {
     let mut seen: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (index, entry) in listener.hosts.iter().enumerate() {
-        let path = at(path, "hosts", index);
+        let path = item_path(path, "hosts", index);
         host::host_entry(entry, false, &path, report);
-        let Some((own, name)) = entry.split_once('/') else {
+        let Some((declared, name)) = entry.split_once('/') else {
             continue;
         };
-        if own.starts_with('~') {
+        if declared.starts_with('~') {
             continue;
         }
-        let own = if own == "." { namespace } else { own };
-        let names = seen.entry(own).or_default();
+        let declared = if declared == "." { namespace } else { declared };
+        let names = seen.entry(declared).or_default();
         let duplicate = if name == "*" {
             !names.is_empty()
         } else {

@@ -1,25 +1,25 @@
 //! Telemetry validation: tracing, metric overrides and access log filters.
 
 use super::authorization_policy::check_target;
-use super::{Report, at, header};
+use super::{Report, header, item_path};
 use crate::istio::{TagOperation, TagOverride, TelemetrySpec, Tracing, expression};
 
 pub fn check(spec: &TelemetrySpec, report: &mut Report) {
     check_target(spec, report);
     for (index, tracing) in spec.tracing.iter().enumerate() {
-        check_tracing(tracing, &at("spec", "tracing", index), report);
+        check_tracing(tracing, &item_path("spec", "tracing", index), report);
     }
     for (index, metrics) in spec.metrics.iter().enumerate() {
-        let path = at("spec", "metrics", index);
-        for (index, one) in metrics.overrides.iter().enumerate() {
-            let path = at(&path, "overrides", index);
-            if one.r#match.metric.starts_with("GRPC_") && one.disabled != Some(true) {
+        let path = item_path("spec", "metrics", index);
+        for (index, entry) in metrics.overrides.iter().enumerate() {
+            let path = item_path(&path, "overrides", index);
+            if entry.r#match.metric.starts_with("GRPC_") && entry.disabled != Some(true) {
                 report.warn(
                     &path,
                     "has no effect: gRPC message metrics are not supported",
                 );
             }
-            for (name, tag) in &one.tag_overrides {
+            for (name, tag) in &entry.tag_overrides {
                 let path = format!("{path}.tagOverrides[{name}]");
                 report.check(&path, tag.value.as_str(), label(name, tag));
             }
@@ -27,7 +27,7 @@ pub fn check(spec: &TelemetrySpec, report: &mut Report) {
     }
     for (index, logging) in spec.access_logging.iter().enumerate() {
         if let Some(filter) = &logging.filter {
-            let path = at("spec", "accessLogging", index) + ".filter.expression";
+            let path = item_path("spec", "accessLogging", index) + ".filter.expression";
             let text = filter.expression.as_str();
             report.check(&path, text, expression::log_filter(text).map(drop));
         }
@@ -35,8 +35,8 @@ pub fn check(spec: &TelemetrySpec, report: &mut Report) {
 }
 
 fn label(name: &str, tag: &TagOverride) -> Result<(), String> {
-    let begins = name.starts_with(|it: char| it.is_ascii_alphabetic());
-    if !begins
+    let has_valid_start = name.starts_with(|it: char| it.is_ascii_alphabetic());
+    if !has_valid_start
         || !name
             .chars()
             .all(|it| it.is_ascii_alphanumeric() || it == '_')
@@ -76,7 +76,11 @@ fn check_tracing(tracing: &Tracing, path: &str, report: &mut Report) {
                 "a custom tag requires a name and one of literal, environment or header",
             );
         } else if let Some(from) = &tag.header {
-            report.check(&path, from.name.as_str(), header::matched_name(&from.name));
+            report.check(
+                &path,
+                from.name.as_str(),
+                header::check_match_name(&from.name),
+            );
         }
     }
 }

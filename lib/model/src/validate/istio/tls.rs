@@ -27,9 +27,9 @@ pub fn client(settings: Option<&ClientTlsSettings>, path: &str, report: &mut Rep
             _ => {}
         }
     }
-    let by_secret = has(&tls.credential_name)
+    let uses_secret = has(&tls.credential_name)
         && matches!(tls.mode, ClientTlsMode::Simple | ClientTlsMode::Mutual);
-    if by_secret {
+    if uses_secret {
         if [
             &tls.client_certificate,
             &tls.ca_certificates,
@@ -69,7 +69,7 @@ pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
         );
     }
     if tls.mode == ServerTlsMode::IstioMutual {
-        for (field, given, what) in [
+        for (field, is_set, noun) in [
             (
                 "serverCertificate",
                 has(&tls.server_certificate),
@@ -93,8 +93,8 @@ pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
                 "credentialNames",
             ),
         ] {
-            if given {
-                let detail = format!("ISTIO_MUTUAL TLS cannot have associated {what}");
+            if is_set {
+                let detail = format!("ISTIO_MUTUAL TLS cannot have associated {noun}");
                 report.forbidden(format!("{path}.{field}"), detail);
             }
         }
@@ -106,7 +106,7 @@ pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
         !tls.credential_names.is_empty(),
         !tls.tls_certificates.is_empty(),
     ];
-    if passes_through(tls.mode)
+    if is_passthrough(tls.mode)
         && (sources.contains(&true)
             || has(&tls.ca_crl)
             || has(&tls.server_certificate)
@@ -123,10 +123,10 @@ pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
             format!("{mode} mode does not use certificates, they will be ignored"),
         );
     }
-    if sources.into_iter().filter(|given| *given).count() > 1 {
+    if sources.into_iter().filter(|is_set| *is_set).count() > 1 {
         report.forbidden(path, "only one of credential_name, credential_names, server_certificate/private_key, tls_certificates should be specified");
     }
-    if passes_through(tls.mode) || has(&tls.credential_name) || !tls.credential_names.is_empty() {
+    if is_passthrough(tls.mode) || has(&tls.credential_name) || !tls.credential_names.is_empty() {
         return;
     }
     certificates(tls, path, report);
@@ -138,7 +138,7 @@ pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
     }
 }
 
-fn passes_through(mode: ServerTlsMode) -> bool {
+fn is_passthrough(mode: ServerTlsMode) -> bool {
     matches!(
         mode,
         ServerTlsMode::Passthrough | ServerTlsMode::AutoPassthrough
@@ -164,12 +164,12 @@ fn certificates(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
         .tls_certificates
         .iter()
         .enumerate()
-        .map(|(index, each)| {
-            let path = super::at(path, "tlsCertificates", index);
+        .map(|(index, entry)| {
+            let path = super::item_path(path, "tlsCertificates", index);
             (
                 path,
-                each.server_certificate.as_str(),
-                each.private_key.as_str(),
+                entry.server_certificate.as_str(),
+                entry.private_key.as_str(),
             )
         })
         .collect();

@@ -1,6 +1,6 @@
 //! Validation of the traffic policies of a DestinationRule, its subsets and its ports.
 
-use super::{Report, at, host, load_balancer, tls};
+use super::{Report, host, item_path, load_balancer, tls};
 use crate::istio::{
     ConnectionPoolSettings, H2UpgradePolicy, OutlierDetection, PortTrafficPolicy, RetryBudget,
     TrafficPolicy, TunnelSettings,
@@ -29,7 +29,7 @@ pub fn check(policy: Option<&TrafficPolicy>, path: &str, report: &mut Report) {
     );
     tls::client(policy.tls.as_ref(), path, report);
     for (index, port) in policy.port_level_settings.iter().enumerate() {
-        port_policy(port, &at(path, "portLevelSettings", index), report);
+        port_policy(port, &item_path(path, "portLevelSettings", index), report);
     }
     tunnel(policy.tunnel.as_ref(), path, report);
     retry_budget(policy.retry_budget.as_ref(), path, report);
@@ -128,11 +128,11 @@ pub fn connection_pool(settings: Option<&ConnectionPoolSettings>, path: &str, re
             report.forbidden(format!("{path}.http.useClientProtocol"), detail);
         }
         if let Some(keepalive) = &http.http2_keep_alive {
-            for (field, given) in [
+            for (field, is_set) in [
                 ("interval", keepalive.interval.is_some()),
                 ("timeout", keepalive.timeout.is_some()),
             ] {
-                if !given {
+                if !is_set {
                     let detail = format!("http2 keepalive {field} is required");
                     report.required(format!("{path}.http.http2KeepAlive.{field}"), detail);
                 }
@@ -142,9 +142,9 @@ pub fn connection_pool(settings: Option<&ConnectionPoolSettings>, path: &str, re
     if let Some(tcp) = &settings.tcp {
         limits.push(("tcp.maxConnections", tcp.max_connections, "max connections"));
     }
-    for (field, limit, what) in limits {
+    for (field, limit, noun) in limits {
         if limit < 0 {
-            let detail = format!("{what} must be non-negative");
+            let detail = format!("{noun} must be non-negative");
             report.invalid(format!("{path}.{field}"), limit, detail);
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{Report, at};
+use super::{Report, item_path};
 use crate::istio::{HttpMatchRequest, VirtualServiceSpec};
 use crate::status::abbreviated;
 
@@ -15,22 +15,22 @@ pub fn check(spec: &VirtualServiceSpec, report: &mut Report) {
         .iter()
         .enumerate()
         .map(|(index, route)| {
-            let named = |name: &str, index: usize| match name {
+            let display_name = |name: &str, index: usize| match name {
                 "" => format!("#{index}"),
                 name => format!("{:?}", abbreviated(name)),
             };
             Rule {
-                name: named(&route.name, index),
+                name: display_name(&route.name, index),
                 matches: route
                     .r#match
                     .iter()
                     .enumerate()
-                    .map(|(index, matched)| {
-                        let nameless = HttpMatchRequest {
+                    .map(|(index, condition)| {
+                        let unnamed = HttpMatchRequest {
                             name: String::new(),
-                            ..matched.clone()
+                            ..condition.clone()
                         };
-                        (named(&matched.name, index), as_value(&nameless))
+                        (display_name(&condition.name, index), as_value(&unnamed))
                     })
                     .collect(),
             }
@@ -49,8 +49,8 @@ struct Rule {
     matches: Vec<(String, Value)>,
 }
 
-fn as_value(matched: &impl Serialize) -> Value {
-    serde_json::to_value(matched).unwrap_or_default()
+fn as_value(condition: &impl Serialize) -> Value {
+    serde_json::to_value(condition).unwrap_or_default()
 }
 
 fn as_values(matches: &[impl Serialize]) -> Vec<Value> {
@@ -72,7 +72,7 @@ fn rules(field: &str, rules: &[Rule], report: &mut Report) {
     let mut seen: BTreeMap<String, &str> = BTreeMap::new();
     let mut catch_all = false;
     for (index, rule) in rules.iter().enumerate() {
-        let path = at("spec", field, index);
+        let path = item_path("spec", field, index);
         let mut unused = |reason: &str| {
             let detail = format!("virtualService rule {} not used ({reason})", rule.name);
             report.warn(&path, detail);
@@ -89,19 +89,19 @@ fn rules(field: &str, rules: &[Rule], report: &mut Report) {
             continue;
         }
         let mut duplicates = 0;
-        for (number, (name, matched)) in rule.matches.iter().enumerate() {
-            let matched = matched.to_string();
-            match seen.get(&matched) {
+        for (number, (name, condition)) in rule.matches.iter().enumerate() {
+            let condition = condition.to_string();
+            match seen.get(&condition) {
                 Some(first) => {
                     duplicates += 1;
                     let detail = format!(
                         "virtualService rule {} match {name} is not used (duplicate/overlapping match in rule {first})",
                         rule.name
                     );
-                    report.warn(&at(&path, "match", number), detail);
+                    report.warn(&item_path(&path, "match", number), detail);
                 }
                 None => {
-                    seen.insert(matched, &rule.name);
+                    seen.insert(condition, &rule.name);
                 }
             }
         }

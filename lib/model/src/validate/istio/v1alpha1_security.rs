@@ -3,7 +3,7 @@
 
 use super::authorization_policy::check_condition;
 use super::request_authentication::check_rule;
-use super::{Report, at, host};
+use super::{Report, host, item_path};
 use crate::istio::AuthorizationCondition;
 use crate::istio::v1alpha1_security::{
     ClusterRbacConfig, PathMatch, Policy, RbacMode, SINGLETON_NAME, ServiceRole,
@@ -37,7 +37,7 @@ pub fn policy(object: &Policy, report: &mut Report) {
         report.invalid("metadata.name", object.name(), detail);
     }
     for (index, target) in spec.targets.iter().enumerate() {
-        let path = at("spec", "targets", index);
+        let path = item_path("spec", "targets", index);
         if !host::is_dns_label(&target.name) {
             report.invalid(
                 format!("{path}.name"),
@@ -52,7 +52,7 @@ pub fn policy(object: &Policy, report: &mut Report) {
             .filter(|(_, it)| it.name.is_empty())
         {
             report.check(
-                &at(&path, "ports", index),
+                &item_path(&path, "ports", index),
                 port.number,
                 host::port(port.number.into()),
             );
@@ -66,10 +66,10 @@ pub fn policy(object: &Policy, report: &mut Report) {
         report.forbidden("spec.origins", detail);
     }
     for (index, origin) in spec.origins.iter().enumerate() {
-        let path = at("spec", "origins", index) + ".jwt";
+        let path = item_path("spec", "origins", index) + ".jwt";
         check_rule(&origin.jwt.rule(), &path, report);
         for (index, rule) in origin.jwt.trigger_rules.iter().enumerate() {
-            let path = at(&path, "triggerRules", index);
+            let path = item_path(&path, "triggerRules", index);
             for paths in rule.excluded_paths.iter().chain(&rule.included_paths) {
                 if let Some(regex) = &paths.regex {
                     report.check(
@@ -113,7 +113,7 @@ pub fn config(object: &ClusterRbacConfig, report: &mut Report) {
 
 pub fn role(object: &ServiceRole, report: &mut Report) {
     for (index, rule) in object.spec.rules.iter().enumerate() {
-        let path = at("spec", "rules", index);
+        let path = item_path("spec", "rules", index);
         for value in rule.paths.iter().chain(&rule.methods) {
             if value.is_empty() || value.contains(['{', '}']) {
                 report.invalid(
@@ -126,7 +126,7 @@ pub fn role(object: &ServiceRole, report: &mut Report) {
         for (index, constraint) in rule.constraints.iter().enumerate() {
             let key = constraint.key.as_str();
             if !WORKLOAD_CONSTRAINTS.contains(&key) && constrained_label(key).is_none() {
-                check_condition(constraint, &at(&path, "constraints", index), report);
+                check_condition(constraint, &item_path(&path, "constraints", index), report);
             }
         }
     }
@@ -134,7 +134,7 @@ pub fn role(object: &ServiceRole, report: &mut Report) {
 
 pub fn binding(object: &ServiceRoleBinding, report: &mut Report) {
     for (index, subject) in object.spec.subjects.iter().enumerate() {
-        let path = at("spec", "subjects", index);
+        let path = item_path("spec", "subjects", index);
         if *subject == Subject::default() {
             report.required(
                 &path,

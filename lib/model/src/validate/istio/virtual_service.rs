@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::host::{self, Exporter};
-use super::{Report, at, header, http_route, unreachable};
+use super::{Report, header, http_route, item_path, unreachable};
 use crate::istio::{
     Destination, L4MatchAttributes, RouteDestination, TlsMatchAttributes, VirtualServiceSpec,
 };
@@ -15,13 +15,13 @@ const MESH: &str = "mesh";
 pub fn check(spec: &VirtualServiceSpec, namespace: &str, report: &mut Report) {
     let is_delegate = spec.hosts.is_empty();
     if is_delegate {
-        for (field, given, what) in [
+        for (field, count, noun) in [
             ("gateways", spec.gateways.len(), "gateways"),
             ("tls", spec.tls.len(), "tls route"),
             ("tcp", spec.tcp.len(), "tcp route"),
         ] {
-            if given > 0 {
-                let detail = format!("delegate virtual service must have no {what} specified");
+            if count > 0 {
+                let detail = format!("delegate virtual service must have no {noun} specified");
                 report.forbidden(format!("spec.{field}"), detail);
             }
         }
@@ -36,16 +36,16 @@ pub fn check(spec: &VirtualServiceSpec, namespace: &str, report: &mut Report) {
         );
     }
     for (index, route) in spec.http.iter().enumerate() {
-        let path = at("spec", "http", index);
+        let path = item_path("spec", "http", index);
         http_route::check(route, is_delegate, &path, report);
         if !for_gateway {
             claims(route, &path, &spec.gateways, report);
         }
     }
     for (index, route) in spec.tls.iter().enumerate() {
-        let path = at("spec", "tls", index);
-        for (index, matched) in route.r#match.iter().enumerate() {
-            tls_match(matched, spec, &at(&path, "match", index), report);
+        let path = item_path("spec", "tls", index);
+        for (index, route_match) in route.r#match.iter().enumerate() {
+            tls_match(route_match, spec, &item_path(&path, "match", index), report);
         }
         if route.route.is_empty() {
             report.required(format!("{path}.route"), "TLS route is required");
@@ -53,9 +53,9 @@ pub fn check(spec: &VirtualServiceSpec, namespace: &str, report: &mut Report) {
         destinations(&route.route, &path, report);
     }
     for (index, route) in spec.tcp.iter().enumerate() {
-        let path = at("spec", "tcp", index);
-        for (index, matched) in route.r#match.iter().enumerate() {
-            tcp_match(matched, &at(&path, "match", index), report);
+        let path = item_path("spec", "tcp", index);
+        for (index, route_match) in route.r#match.iter().enumerate() {
+            tcp_match(route_match, &item_path(&path, "match", index), report);
         }
         if route.route.is_empty() {
             report.required(format!("{path}.route"), "TCP route is required");
@@ -69,7 +69,7 @@ pub fn check(spec: &VirtualServiceSpec, namespace: &str, report: &mut Report) {
 fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     let mut all_valid = true;
     for (index, name) in spec.hosts.iter().enumerate() {
-        let path = at("spec", "hosts", index);
+        let path = item_path("spec", "hosts", index);
         let error = match host::wildcard_domain(name) {
             Err(_) if host::is_address(name) => continue,
             Ok(()) if name == "*" && !for_gateway => {
@@ -85,8 +85,8 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     if !all_valid {
         return;
     }
-    // When sorted by reversed name, the hosts that a wildcard covers directly follow it, so no other pairs need
-    // comparing.
+    // When the hosts are sorted by reversed name, each wildcard is directly followed by the hosts that it covers, so
+    // one pass finds all overlaps.
     let mut sorted: Vec<usize> = (0..spec.hosts.len()).collect();
     sorted.sort_by_cached_key(|index| {
         let name = &spec.hosts[*index];
@@ -107,18 +107,18 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     for (index, other) in pairs {
         let (one, other) = (&spec.hosts[index], &spec.hosts[other]);
         let detail = format!("duplicate hosts in virtual service: {one} & {other}");
-        report.invalid(at("spec", "hosts", index), one.as_str(), detail);
+        report.invalid(item_path("spec", "hosts", index), one.as_str(), detail);
     }
 }
 
 /// Rejects JWT claim-based routing, which is supported only on gateways.
 fn claims(route: &crate::istio::HttpRoute, path: &str, gateways: &[String], report: &mut Report) {
-    /// Limits the list of gateways, because every error repeats it.
+    /// Maximum number of gateways listed in an error. The limit is needed because every error repeats the list.
     const MAX_LISTED_GATEWAYS: usize = 8;
-    for (index, matched) in route.r#match.iter().enumerate() {
+    for (index, route_match) in route.r#match.iter().enumerate() {
         for (field, headers) in [
-            ("headers", &matched.headers),
-            ("withoutHeaders", &matched.without_headers),
+            ("headers", &route_match.headers),
+            ("withoutHeaders", &route_match.without_headers),
         ] {
             for key in headers.keys().filter(|key| header::is_claim(key)) {
                 let detail = format!(
@@ -131,7 +131,7 @@ fn claims(route: &crate::istio::HttpRoute, path: &str, gateways: &[String], repo
                         .join(" ")
                 );
                 report.forbidden(
-                    format!("{}.{field}[{key}]", at(path, "match", index)),
+                    format!("{}.{field}[{key}]", item_path(path, "match", index)),
                     detail,
                 );
             }
@@ -140,13 +140,13 @@ fn claims(route: &crate::istio::HttpRoute, path: &str, gateways: &[String], repo
 }
 
 fn tls_match(
-    matched: &TlsMatchAttributes,
+    route_match: &TlsMatchAttributes,
     spec: &VirtualServiceSpec,
     path: &str,
     report: &mut Report,
 ) {
-    for (index, name) in matched.sni_hosts.iter().enumerate() {
-        let path = at(path, "sniHosts", index);
+    for (index, name) in route_match.sni_hosts.iter().enumerate() {
+        let path = item_path(path, "sniHosts", index);
         match host::wildcard_domain(name) {
             Err(_) if host::is_address(name) => {
                 let detail = format!(
@@ -165,19 +165,29 @@ fn tls_match(
             }
         }
     }
-    layer4(&matched.destination_subnets, matched.port, path, report);
+    layer4(
+        &route_match.destination_subnets,
+        route_match.port,
+        path,
+        report,
+    );
     host::label_map(
-        &matched.source_labels,
+        &route_match.source_labels,
         &format!("{path}.sourceLabels"),
         report,
     );
-    host::gateways(&matched.gateways, path, report);
+    host::gateways(&route_match.gateways, path, report);
 }
 
-fn tcp_match(matched: &L4MatchAttributes, path: &str, report: &mut Report) {
-    layer4(&matched.destination_subnets, matched.port, path, report);
-    if !matched.source_subnet.is_empty() {
-        let source = matched.source_subnet.as_str();
+fn tcp_match(route_match: &L4MatchAttributes, path: &str, report: &mut Report) {
+    layer4(
+        &route_match.destination_subnets,
+        route_match.port,
+        path,
+        report,
+    );
+    if !route_match.source_subnet.is_empty() {
+        let source = route_match.source_subnet.as_str();
         report.check(
             &format!("{path}.sourceSubnet"),
             source,
@@ -185,16 +195,16 @@ fn tcp_match(matched: &L4MatchAttributes, path: &str, report: &mut Report) {
         );
     }
     host::label_map(
-        &matched.source_labels,
+        &route_match.source_labels,
         &format!("{path}.sourceLabels"),
         report,
     );
-    host::gateways(&matched.gateways, path, report);
+    host::gateways(&route_match.gateways, path, report);
 }
 
 fn layer4(subnets: &[String], port: u32, path: &str, report: &mut Report) {
     for (index, subnet) in subnets.iter().enumerate() {
-        let path = at(path, "destinationSubnets", index);
+        let path = item_path(path, "destinationSubnets", index);
         report.check(&path, subnet.as_str(), host::subnet(subnet));
     }
     if port != 0 {
@@ -203,23 +213,23 @@ fn layer4(subnets: &[String], port: u32, path: &str, report: &mut Report) {
 }
 
 fn destinations(route: &[RouteDestination], path: &str, report: &mut Report) {
-    let weights = route.iter().map(|each| each.weight);
-    weighted(weights, path, report);
-    for (index, each) in route.iter().enumerate() {
-        let path = format!("{}.destination", at(path, "route", index));
-        destination(&each.destination, &path, report);
+    let weights = route.iter().map(|entry| entry.weight);
+    check_weights(weights, path, report);
+    for (index, entry) in route.iter().enumerate() {
+        let path = format!("{}.destination", item_path(path, "route", index));
+        destination(&entry.destination, &path, report);
     }
 }
 
 /// Validates the weights of a route's destinations.
-pub fn weighted(
+pub fn check_weights(
     weights: impl ExactSizeIterator<Item = i32> + Clone,
     path: &str,
     report: &mut Report,
 ) {
     for (index, weight) in weights.clone().enumerate() {
         if weight < 0 {
-            let path = format!("{}.weight", at(path, "route", index));
+            let path = format!("{}.weight", item_path(path, "route", index));
             report.invalid(path, weight, format!("weight {weight} < 0"));
         }
     }

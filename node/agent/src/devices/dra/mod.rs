@@ -87,11 +87,11 @@ struct ClaimCheckpoint {
     /// Drivers that may have been called for this claim.
     drivers: BTreeSet<String>,
     /// Devices that the drivers prepared.
-    devices: Vec<Prepared>,
+    devices: Vec<PreparedDevice>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Prepared {
+struct PreparedDevice {
     /// The claim's requests that this device serves. Empty means all.
     requests: Vec<String>,
     /// CDI device names.
@@ -102,8 +102,8 @@ impl ClaimCheckpoint {
     fn all(directory: &PodDirectory) -> Vec<ClaimCheckpoint> {
         let entries = std::fs::read_dir(directory.resource_claims());
         let files = entries.into_iter().flatten().flatten().map(|it| it.path());
-        let whole = files.filter(|file| file.extension().is_some_and(|it| it == "json"));
-        whole
+        let json_files = files.filter(|file| file.extension().is_some_and(|it| it == "json"));
+        json_files
             .filter_map(|file| checkpoint::read_json(&file))
             .collect()
     }
@@ -134,7 +134,7 @@ pub(crate) async fn prepare(
     pod: &Pod,
     directory: &PodDirectory,
 ) -> Result<(), String> {
-    let mut wanted = Vec::new();
+    let mut claims = Vec::new();
     for (entry, name) in claims_of(pod) {
         let name = name.ok_or_else(|| {
             format!(
@@ -142,19 +142,19 @@ pub(crate) async fn prepare(
                 entry.name
             )
         })?;
-        wanted.push((name, entry.resource_claim_name.is_none()));
+        claims.push((name, entry.resource_claim_name.is_none()));
     }
     if let Some(extended) = pod
         .status
         .as_ref()
         .and_then(|it| it.extended_resource_claim_status.as_ref())
     {
-        wanted.push((extended.resource_claim_name.as_str(), true));
+        claims.push((extended.resource_claim_name.as_str(), true));
     }
-    for (name, is_own) in wanted {
+    for (name, is_generated) in claims {
         // Boxed to keep the future small, since most pods have no claims.
-        let done = Box::pin(prepare_one(manager, pod, directory, name, is_own)).await;
-        done.map_err(|cause| format!("ResourceClaim {name}: {cause}"))?;
+        let result = Box::pin(prepare_one(manager, pod, directory, name, is_generated)).await;
+        result.map_err(|cause| format!("ResourceClaim {name}: {cause}"))?;
     }
     Ok(())
 }
@@ -164,7 +164,7 @@ async fn prepare_one(
     pod: &Pod,
     directory: &PodDirectory,
     name: &str,
-    is_own: bool,
+    is_generated: bool,
 ) -> Result<(), String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let claim = manager
@@ -174,7 +174,7 @@ async fn prepare_one(
         .await;
     let claim = claim.map_err(|error| error.to_string())?;
     let claim = ResourceClaim::read(claim).map_err(|error| error.to_string())?;
-    if is_own && !is_controlled_by(&claim, pod) {
+    if is_generated && !is_controlled_by(&claim, pod) {
         return Err("the claim was not created for this pod".to_owned());
     }
     if !is_reserved_for(&claim, pod) {
@@ -201,7 +201,7 @@ async fn prepare_one(
     claim_state.save(directory)?;
     for driver in drivers {
         for device in driver.prepare(&claim_state.claim()).await? {
-            claim_state.devices.push(Prepared {
+            claim_state.devices.push(PreparedDevice {
                 requests: device.request_names,
                 names: device.cdi_device_ids,
             });
@@ -216,7 +216,7 @@ pub(crate) fn devices(
     container: &Container,
     directory: &PodDirectory,
 ) -> Result<Vec<String>, String> {
-    let mut wanted = Vec::new();
+    let mut claims = Vec::new();
     for used in container
         .resources
         .iter()
@@ -225,18 +225,18 @@ pub(crate) fn devices(
     {
         let claim = claims_of(pod).find(|(entry, _)| entry.name == used.name);
         let request = used.request.as_deref().unwrap_or_default();
-        wanted.extend(claim.and_then(|(_, name)| Some((name?, request))));
+        claims.extend(claim.and_then(|(_, name)| Some((name?, request))));
     }
     for extended in pod
         .status
         .iter()
         .flat_map(|it| &it.extended_resource_claim_status)
     {
-        let own = extended
+        let mappings = extended
             .request_mappings
             .iter()
             .filter(|it| it.container_name == container.name);
-        wanted.extend(own.map(|it| {
+        claims.extend(mappings.map(|it| {
             (
                 extended.resource_claim_name.as_str(),
                 it.request_name.as_str(),
@@ -244,7 +244,7 @@ pub(crate) fn devices(
         }));
     }
     let mut names = Vec::new();
-    for (claim, request) in wanted {
+    for (claim, request) in claims {
         let claim_state = ClaimCheckpoint::all(directory)
             .into_iter()
             .find(|it| it.name == claim);
@@ -273,8 +273,8 @@ pub(crate) fn has_claims(directory: &PodDirectory) -> bool {
 /// Releases the claims of a terminated pod, unpreparing those that no other pod uses.
 pub(crate) async fn release(manager: &DraManager, directory: &PodDirectory) -> Result<(), String> {
     for claim_state in ClaimCheckpoint::all(directory) {
-        let done = Box::pin(release_one(manager, directory, &claim_state)).await;
-        done.map_err(|cause| format!("ResourceClaim {}: {cause}", claim_state.name))?;
+        let result = Box::pin(release_one(manager, directory, &claim_state)).await;
+        result.map_err(|cause| format!("ResourceClaim {}: {cause}", claim_state.name))?;
     }
     Ok(())
 }

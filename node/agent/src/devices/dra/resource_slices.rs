@@ -1,5 +1,5 @@
-//! ResourceSlice cleanup. A DRA driver that is gone cannot delete its slices, so the node does, to keep pods from being
-//! scheduled onto its devices.
+//! ResourceSlice cleanup. An uninstalled DRA driver cannot delete its slices, so the node deletes them to keep pods
+//! from being scheduled onto the driver's devices.
 
 use super::DraManager;
 use crate::host::checkpoint;
@@ -37,11 +37,11 @@ impl Slices {
         for name in manager.claims.names() {
             changed |= self.last_seen.insert(name, Instant::now()).is_none();
         }
-        let gone = self
+        let expired = self
             .last_seen
             .iter()
             .find(|(_, at)| at.elapsed() >= WIPE_DELAY);
-        if let Some(driver) = gone.map(|(name, _)| name.clone()) {
+        if let Some(driver) = expired.map(|(name, _)| name.clone()) {
             match delete_slices(manager, &driver).await {
                 Ok(()) => changed |= self.last_seen.remove(&driver).is_some(),
                 Err(error) => {
@@ -58,26 +58,26 @@ impl Slices {
 }
 
 async fn delete_slices(manager: &DraManager, driver: &str) -> Result<(), Error> {
-    let own = ListOptions {
+    let list_options = ListOptions {
         field_selector: format!("spec.nodeName={}", manager.context.config.name),
         ..ListOptions::default()
     };
     for slice in manager
         .context
         .client
-        .list(RESOURCE_SLICE, &own)
+        .list(RESOURCE_SLICE, &list_options)
         .await?
         .items
     {
         if slice["spec"]["driver"] == driver {
-            let same = DeleteOptions {
+            let delete_options = DeleteOptions {
                 uid: meta::uid(&slice).to_owned(),
                 ..DeleteOptions::default()
             };
             manager
                 .context
                 .client
-                .delete(RESOURCE_SLICE, "", meta::name(&slice), &same)
+                .delete(RESOURCE_SLICE, "", meta::name(&slice), &delete_options)
                 .await?;
         }
     }

@@ -17,7 +17,8 @@ const CONFIG_FILE: &str = "order.json";
 const TOKEN_AUDIENCE: &str = "istio-ca";
 const TOKEN_SECONDS: i64 = 43_200;
 const API_PORT: u16 = 443;
-/// Locations of the system CA bundle on common distributions. The proxy reads the first path.
+/// Locations of the system CA bundle on common distributions. The host's bundle is copied to the first of these paths,
+/// which is the one that the proxy reads.
 const SYSTEM_CA_BUNDLES: [&str; 3] = [
     "etc/ssl/certs/ca-certificates.crt",
     "etc/pki/tls/certs/ca-bundle.crt",
@@ -90,8 +91,8 @@ impl ProxyConfig {
         if exists(directory) {
             return Ok(());
         }
-        let public = SYSTEM_CA_BUNDLES.map(|it| Path::new("/").join(it));
-        if let Some(found) = public.iter().find(|it| it.is_file()) {
+        let bundle_paths = SYSTEM_CA_BUNDLES.map(|it| Path::new("/").join(it));
+        if let Some(found) = bundle_paths.iter().find(|it| it.is_file()) {
             let copy = root.join(SYSTEM_CA_BUNDLES[0]);
             create_private_dir(copy.parent().unwrap_or(&root))?;
             std::fs::copy(found, copy)?;
@@ -103,7 +104,8 @@ impl ProxyConfig {
     }
 }
 
-/// Creates a directory and its parents, accessible only to root. They contain tokens and the proxy's socket and log.
+/// Creates a directory and its parents, accessible only to root, because the mesh directories contain tokens and the
+/// proxy's socket and log.
 pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }

@@ -11,21 +11,23 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use trireme_network::{Interception, NetworkError};
 
-/// Interval for refreshing the token and the CA bundle. A token still has hours left when it becomes due.
+/// Interval for refreshing the token and the CA bundle. A token is still valid for hours when it becomes due for
+/// renewal, so this delay is harmless.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed step.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time to wait for the proxy before the pod's condition reports the problem.
 const PROXY_READY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a leaving pod is still served after its condition is removed from the API, so that its clients' proxies
-/// receive the change.
+/// How long the node proxy still serves a pod after the pod's mesh condition is removed from the API, so that its
+/// clients' proxies have time to receive the change.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
 
 /// The mesh membership that the pod worker requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DesiredMembership {
     Enrolled,
-    /// The pod should leave, but its condition in the API still tells clients that it is served.
+    /// The pod should leave the mesh, but its mesh condition in the API still indicates to clients that the node proxy
+    /// serves it.
     Withdrawn,
     Removed,
 }
@@ -97,30 +99,30 @@ impl Member {
         let directory = ambient.enrollment_dir(&self.name);
         let mut outcome = Err("the pod's network namespace was removed".to_owned());
         ambient.enrollments.send_if_modified(|all| {
-            let Some(own) = all.get_mut(&self.uid).filter(|it| it.name == self.name) else {
+            let Some(entry) = all.get_mut(&self.uid).filter(|it| it.name == self.name) else {
                 return false;
             };
-            let before = own.stage.clone();
-            outcome =
-                work(own, &directory).map_err(|error| format!("{}: {error}", directory.display()));
-            own.stage != before
+            let before = entry.stage.clone();
+            outcome = work(entry, &directory)
+                .map_err(|error| format!("{}: {error}", directory.display()));
+            entry.stage != before
         });
         outcome
     }
 
     async fn set_stage(&self, stage: Stage) -> Result<(), String> {
-        let is_new = self.with_enrollment(|own, directory| {
-            if own.stage == stage {
+        let is_new = self.with_enrollment(|entry, directory| {
+            if entry.stage == stage {
                 return Ok(false);
             }
             let mark = directory.join(INTERCEPTED);
             match stage {
                 Stage::Served => std::fs::write(mark, "")?,
-                _ if own.stage == Stage::Served => std::fs::remove_file(mark)?,
+                _ if entry.stage == Stage::Served => std::fs::remove_file(mark)?,
                 _ => {}
             }
-            own.stage = stage;
-            own.since = truncate_to_seconds(trireme_client::now());
+            entry.stage = stage;
+            entry.since = truncate_to_seconds(trireme_client::now());
             Ok(true)
         })?;
         if is_new {
@@ -136,11 +138,12 @@ impl Member {
 
     /// Enrolls the pod. For a pod that is already served, refreshes its files.
     async fn join(&self) -> Result<(), String> {
-        if self.with_enrollment(|own, _| Ok(own.stage == Stage::Served))? {
+        if self.with_enrollment(|entry, _| Ok(entry.stage == Stage::Served))? {
             return self.write_config().await;
         }
-        // Installing the rules resets open connections, including the proxy's own to the control plane. Install them
-        // first, unless that would cut off a running application until the proxy is ready.
+        // Installing the interception rules resets the pod's open connections, including the proxy's connection to the
+        // control plane, so install them before the proxy starts serving. If the application is already running,
+        // install them last, so that it is not cut off while the proxy starts.
         let joined = async {
             if !self.is_running {
                 self.intercept().await?;
@@ -163,7 +166,7 @@ impl Member {
     }
 
     async fn intercept(&self) -> Result<(), String> {
-        // The directory tells the next agent that rules may be installed.
+        // Create the directory first: after an agent restart, it indicates that rules may be installed.
         self.with_enrollment(|_, directory| enrollment::create_private_dir(directory))?;
         let rules = Interception {
             by_mark: true,
@@ -203,8 +206,9 @@ impl Member {
         work: impl FnOnce(&Path) -> Result<(), NetworkError> + Send + 'static,
     ) -> Result<(), String> {
         let network = self.network.clone();
-        let done = tokio::task::spawn_blocking(move || work(&network)).await;
-        done.map_err(|error| error.to_string())?
+        let result = tokio::task::spawn_blocking(move || work(&network)).await;
+        result
+            .map_err(|error| error.to_string())?
             .map_err(|error| error.to_string())
     }
 }

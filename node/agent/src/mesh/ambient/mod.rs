@@ -50,7 +50,8 @@ enum Stage {
     /// The pod is joining. Contains the cause if it has been blocked for a while.
     Joining(Option<String>),
     Served,
-    /// The rules may still be active, but clients are told not to rely on them.
+    /// The pod is leaving. Its rules may still be active, but its mesh condition is removed so that clients do not rely
+    /// on them.
     Leaving,
 }
 
@@ -307,7 +308,8 @@ pub(crate) async fn wait_until_intercepted(
     uid: &str,
     attempt: u32,
 ) -> Result<(), String> {
-    // Restarts do not query the API server, so only the first attempt checks for a stale namespace cache.
+    // A container restart must not depend on the API server, so only the first attempt checks for a stale namespace
+    // cache.
     let may_be_stale = attempt == 0 && was_enrolled_at_creation(pod);
     if !ambient.should_enroll(pod) && !may_be_stale {
         return Ok(());
@@ -328,7 +330,7 @@ pub(crate) async fn wait_until_intercepted(
             if !applies {
                 return;
             }
-            // `ambient` owns both senders.
+            // Neither wait can fail, because `ambient` owns both senders.
             tokio::select! {
                 _ = enrollments.changed() => {}
                 _ = namespaces.changed() => {}

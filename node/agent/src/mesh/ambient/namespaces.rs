@@ -45,8 +45,8 @@ async fn list_with_retry(ambient: &Ambient) -> BTreeSet<String> {
     }
 }
 
-/// Returns true if the API server has the pod's namespace labelled. Used when the node's cache does not, in case it is
-/// stale.
+/// Queries the API server and returns true if the pod's namespace has the ambient mode label. Used when the node's
+/// cache, which may be stale, does not list the namespace.
 pub(super) async fn is_labelled_on_server(ambient: &Ambient, pod: &Pod) -> bool {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     list_with_retry(ambient).await.contains(namespace)

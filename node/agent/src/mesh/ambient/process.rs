@@ -26,13 +26,13 @@ const SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The only environment variables that the proxy inherits, because Telemetry tags can read its environment.
 const INHERITED_ENV: [&str; 2] = ["PROXY_LOG", "LD_LIBRARY_PATH"];
-/// The same OOM score adjustment as a shim, because many pods depend on the proxy.
+/// The proxy's OOM score adjustment. It equals a container shim's, because many pods depend on the proxy.
 const OOM_SCORE: &str = "-998";
 
 /// The latest status that the proxy reported.
 #[derive(Debug, Default)]
 pub(super) struct ProxyStatus {
-    /// By enrollment name: `true` if the pod is served, otherwise the cause.
+    /// Status by enrollment name: `true` if the proxy serves the pod, otherwise a string with the cause.
     pods: BTreeMap<String, Value>,
     /// The reason why the proxy is not running.
     failure: Option<String>,

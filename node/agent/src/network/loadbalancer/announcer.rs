@@ -16,7 +16,8 @@ use tokio::sync::{mpsc, watch};
 use trireme_network::arp::{ArpSocket, MacAddress, Packet};
 use trireme_node_lifecycle::l2_election::{Effect, Election, POLL_INTERVAL_MS};
 
-/// Number of recent queries whose replies are accepted, which is how many rounds a peer may take to reply.
+/// Number of recent queries whose replies are accepted. One query is sent per poll interval, so this limits how late a
+/// reply may arrive.
 const MAX_PENDING_NONCES: usize = 4;
 /// Limit on reads from one socket per iteration, so that a flood cannot starve the timers.
 const MAX_READS_PER_ITERATION: usize = 256;
@@ -113,23 +114,23 @@ impl Announcer {
         }
     }
 
-    /// Executes an election effect. `by` is the MAC address of the host whose packet caused it, if any.
-    fn execute(&self, state: &mut State, effect: Effect, by: Option<MacAddress>) {
+    /// Executes an election effect. `source_mac` is the MAC address of the host whose packet caused it, if any.
+    fn execute(&self, state: &mut State, effect: Effect, source_mac: Option<MacAddress>) {
         let event = match effect {
             Effect::Probe {
                 address,
                 foreign_only,
             } => {
                 let rank = state.election.rank(address).filter(|_| foreign_only);
-                state.broadcast(address, |address, own| {
-                    vec![Packet::probe(address, own, rank)]
+                state.broadcast(address, |address, local_mac| {
+                    vec![Packet::probe(address, local_mac, rank)]
                 });
                 None
             }
             Effect::Announce(address) => {
                 let rank = state.election.rank(address).unwrap_or_default();
-                state.broadcast(address, |address, own| {
-                    Packet::announcements(address, own, rank).to_vec()
+                state.broadcast(address, |address, local_mac| {
+                    Packet::announcements(address, local_mac, rank).to_vec()
                 });
                 None
             }
@@ -142,7 +143,7 @@ impl Announcer {
                 None
             }
             Effect::Conflict(IpAddr::V4(address)) => {
-                by.map(|hardware| AnnouncerEvent::Conflict(address, hardware))
+                source_mac.map(|hardware| AnnouncerEvent::Conflict(address, hardware))
             }
             Effect::Started(IpAddr::V6(_)) | Effect::Conflict(IpAddr::V6(_)) => None,
         };
@@ -207,13 +208,13 @@ impl State {
                 }
             }
         }
-        let wanted = self
+        let required_links = self
             .assignments
             .values()
             .flat_map(|assignment| &assignment.links);
-        let wanted: BTreeSet<u32> = wanted.copied().collect();
-        self.links.retain(|link, _| wanted.contains(link));
-        for link in wanted {
+        let required_links: BTreeSet<u32> = required_links.copied().collect();
+        self.links.retain(|link, _| required_links.contains(link));
+        for link in required_links {
             if self.links.contains_key(&link) {
                 continue;
             }
@@ -244,19 +245,19 @@ impl State {
         for (address, assignment) in self.assignments.iter() {
             let address = IpAddr::V4(*address);
             for node in &assignment.predecessors {
-                let held = self.serves(address);
-                queries.entry(*node).or_default().push((address, held));
+                let is_held = self.serves(address);
+                queries.entry(*node).or_default().push((address, is_held));
             }
         }
         self.query_count += 1;
-        let number = self.nonce_hasher.hash_one(self.query_count);
-        self.nonces.push_front(number);
+        let nonce = self.nonce_hasher.hash_one(self.query_count);
+        self.nonces.push_front(nonce);
         self.nonces.truncate(MAX_PENDING_NONCES);
         for (node, addresses) in queries {
             for addresses in addresses.chunks(MAX_ADDRESSES) {
                 let query = Message {
                     kind: Kind::Query,
-                    nonce: number,
+                    nonce,
                     addresses: addresses.to_vec(),
                 };
                 self.send(&query, node);
@@ -268,7 +269,8 @@ impl State {
         if let Some(socket) = &self.peer_socket
             && let Err(error) = socket.send_to(&message.encode(), to)
         {
-            // The next round sends it again, and the election detects a silent peer.
+            // The message is sent again in the next poll interval, and the election handles a peer that does not
+            // respond.
             tracing::debug!(%to, %error, "failed to send an L2 election message");
         }
     }
@@ -277,9 +279,9 @@ impl State {
         let now_ms = self.now_ms();
         let mut addresses = Vec::new();
         for (address, also_held) in &query.addresses {
-            let held = self.serves(*address);
-            addresses.push((*address, held));
-            if held && *also_held {
+            let is_held = self.serves(*address);
+            addresses.push((*address, is_held));
+            if is_held && *also_held {
                 self.election.on_duplicate(*address, now_ms);
             }
         }
@@ -297,13 +299,13 @@ impl State {
         }
         let now_ms = self.now_ms();
         let mut effects = Vec::new();
-        for (address, held) in &reply.addresses {
+        for (address, is_held) in &reply.addresses {
             let IpAddr::V4(ipv4) = address else { continue };
             let assignment = self.assignments.get(ipv4);
             if assignment.is_none_or(|assignment| !assignment.predecessors.contains(&from)) {
                 continue;
             }
-            if *held {
+            if *is_held {
                 effects.extend(self.election.on_confirmed(*address, now_ms));
             } else {
                 self.election.on_declined(*address);
@@ -353,20 +355,20 @@ impl State {
     }
 
     fn handle_arp(&mut self, link: u32, packet: &Packet) -> Vec<Effect> {
-        let Some(own) = self.links.get(&link).and_then(|it| it.hardware().ok()) else {
+        let Some(local_mac) = self.links.get(&link).and_then(|it| it.hardware().ok()) else {
             return Vec::new();
         };
         let is_here = |address: &Ipv4Addr| {
             let assignment = self.assignments.get(address);
             assignment.is_some_and(|assignment| assignment.links.contains(&link))
         };
-        if packet.sender_hardware == own {
+        if packet.sender_hardware == local_mac {
             return Vec::new();
         }
         let is_conflict_probe = packet.sender.is_unspecified() && packet.rank().is_some();
         if packet.is_query() && is_here(&packet.target) && !is_conflict_probe {
             if self.election.holds(packet.target.into()) {
-                self.send_arp(link, &packet.reply(own));
+                self.send_arp(link, &packet.reply(local_mac));
             }
             return Vec::new();
         }
@@ -378,11 +380,11 @@ impl State {
         match packet.rank() {
             Some(other) => {
                 // The MAC address breaks the tie if both nodes claim the same rank.
-                let comes_first = (other, packet.sender_hardware) < (rank, own);
+                let comes_first = (other, packet.sender_hardware) < (rank, local_mac);
                 let effect = self.election.on_announcement(address, comes_first, now_ms);
                 effect.into_iter().collect()
             }
-            // The ARP reply of a gratuitous announcement, which carries no rank.
+            // Ignore the ARP reply that is part of a gratuitous announcement. Only the request part carries a rank.
             None if packet.is_announcement() && !packet.is_request() => Vec::new(),
             None => self.election.on_foreign_claim(address, now_ms),
         }
@@ -397,9 +399,9 @@ impl State {
         let IpAddr::V4(address) = address else { return };
         let assignment = self.assignments.get(&address);
         for link in assignment.iter().flat_map(|assignment| &assignment.links) {
-            let own = self.links.get(link).map(ArpSocket::hardware);
-            if let Some(Ok(own)) = own {
-                for packet in build_packets(address, own) {
+            let local_mac = self.links.get(link).map(ArpSocket::hardware);
+            if let Some(Ok(local_mac)) = local_mac {
+                for packet in build_packets(address, local_mac) {
                     self.send_arp(*link, &packet);
                 }
             }

@@ -1,6 +1,6 @@
 //! Computes which nodes can announce each load balancer IP, and their ranks.
 
-use crate::network::services::{Services, hosts};
+use crate::network::services::{Services, endpoint_nodes};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -68,7 +68,7 @@ pub(super) struct L2Config {
 pub(super) struct Links {
     /// Interface index by on-link address.
     pub on_link: BTreeMap<Ipv4Addr, u32>,
-    pub named: BTreeMap<String, u32>,
+    pub by_name: BTreeMap<String, u32>,
 }
 
 /// An address that this node announces or is a standby for.
@@ -118,12 +118,13 @@ pub(super) fn assignments(
     candidates: &Candidates,
     config: &L2Config,
     links: &Links,
-    own: &str,
+    local_node: &str,
 ) -> BTreeMap<Ipv4Addr, Assignment> {
     let assignment = |(address, owner): (&Ipv4Addr, &Owner)| {
         let on_link = links.on_link.get(address);
-        let (allowed, interfaces) = announcers(*address, config, links, candidates.get(own)?)?;
-        let hosts = owner.local.then(|| hosts(services, &owner.key));
+        let (allowed, interfaces) =
+            allowed_announcers(*address, config, links, candidates.get(local_node)?)?;
+        let hosts = owner.local.then(|| endpoint_nodes(services, &owner.key));
         let shares_link = |candidate: &Candidate| match candidate.address {
             SocketAddr::V4(at) => links.on_link.get(at.ip()) == on_link,
             SocketAddr::V6(_) => false,
@@ -133,11 +134,11 @@ pub(super) fn assignments(
                 && hosts
                     .as_ref()
                     .is_none_or(|hosts| hosts.contains(name.as_str()))
-                && (*name == own || interfaces.is_some() || shares_link(candidate))
+                && (*name == local_node || interfaces.is_some() || shares_link(candidate))
         };
         let mut all: Vec<(&String, &Candidate)> = candidates.iter().filter(is_eligible).collect();
         all.sort_by_key(|(name, _)| (rendezvous_hash(name, *address), *name));
-        let rank = all.iter().position(|(name, _)| *name == own)?;
+        let rank = all.iter().position(|(name, _)| *name == local_node)?;
         if rank >= usize::from(RANKS) {
             return None;
         }
@@ -145,7 +146,7 @@ pub(super) fn assignments(
             rank: rank as u8,
             predecessors: all[..rank].iter().map(|(_, it)| it.address).collect(),
             links: match interfaces {
-                Some(named) => named,
+                Some(indexes) => indexes,
                 None => vec![*on_link?],
             },
         };
@@ -154,13 +155,14 @@ pub(super) fn assignments(
     owners.iter().filter_map(assignment).collect()
 }
 
-/// Returns a predicate for the nodes that may announce an address, and this node's interfaces for it. The interfaces
-/// are `None` if the one on the address's subnet is used. Returns `None` if this node may not announce the address.
-fn announcers<'a>(
+/// Returns a predicate for the nodes that may announce an address, and the interfaces on which this node announces it.
+/// If the interface list is `None`, the interface on the address's subnet is used. The whole result is `None` if this
+/// node may not announce the address.
+fn allowed_announcers<'a>(
     address: Ipv4Addr,
     config: &'a L2Config,
     links: &Links,
-    own: &Candidate,
+    local_node: &Candidate,
 ) -> Option<(impl Fn(&Candidate) -> bool + use<'a>, Option<Vec<u32>>)> {
     let pool = config
         .pools
@@ -172,16 +174,16 @@ fn announcers<'a>(
     let applicable: Vec<&L2Advertisement> = advertisements
         .iter()
         .copied()
-        .filter(|it| it.allows(&own.labels))
+        .filter(|it| it.allows(&local_node.labels))
         .collect();
     if applicable.is_empty() && !advertisements.is_empty() {
         return None;
     }
-    let anywhere = applicable.iter().any(|it| it.spec.interfaces.is_empty());
-    let interfaces = (!applicable.is_empty() && !anywhere).then(|| {
+    let any_interface = applicable.iter().any(|it| it.spec.interfaces.is_empty());
+    let interfaces = (!applicable.is_empty() && !any_interface).then(|| {
         let names = applicable.iter().flat_map(|it| &it.spec.interfaces);
         let interfaces: BTreeSet<u32> = names
-            .filter_map(|name| links.named.get(name).copied())
+            .filter_map(|name| links.by_name.get(name).copied())
             .collect();
         interfaces.into_iter().collect::<Vec<u32>>()
     });

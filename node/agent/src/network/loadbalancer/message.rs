@@ -38,13 +38,13 @@ impl Message {
             Kind::Reply => 2,
         });
         bytes.extend(self.nonce.to_be_bytes());
-        for (address, held) in &self.addresses {
+        for (address, is_held) in &self.addresses {
             let address = match address {
                 IpAddr::V4(address) => address.to_ipv6_mapped(),
                 IpAddr::V6(address) => *address,
             };
             bytes.extend(address.octets());
-            bytes.push(u8::from(*held));
+            bytes.push(u8::from(*is_held));
         }
         bytes
     }
@@ -57,8 +57,11 @@ impl Message {
         }
         let (kind, number) = head.split_first()?;
         let entry = |entry: &[u8]| {
-            let (address, held) = entry.split_first_chunk::<16>()?;
-            Some((Ipv6Addr::from(*address).to_canonical(), *held.first()? != 0))
+            let (address, is_held) = entry.split_first_chunk::<16>()?;
+            Some((
+                Ipv6Addr::from(*address).to_canonical(),
+                *is_held.first()? != 0,
+            ))
         };
         Some(Message {
             kind: match kind {

@@ -30,8 +30,8 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval for retrying until the API server serves the MetalLB resources.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Capacity of the announcer's event queue. It exceeds what a node with every address of a pool produces during an API
-/// server outage.
+/// Capacity of the announcer's event queue. It is large enough for the events of a node that announces every address of
+/// a pool while the API server is unreachable.
 const EVENT_QUEUE_CAPACITY: usize = 256;
 
 /// Applies a Node change to the candidates. Returns true if they changed.
@@ -111,7 +111,7 @@ impl LinkCache {
         let lookup = move || -> Result<Links, NetworkError> {
             Ok(Links {
                 on_link: segment::links_to(query.0)?,
-                named: segment::links_named(query.1)?,
+                by_name: segment::links_named(query.1)?,
             })
         };
         let links = tokio::task::spawn_blocking(lookup).await;
@@ -133,16 +133,16 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         () = shutdown.cancelled() => return,
     }
     // Address pools and the election protocol support only IPv4.
-    let mut own = [network.context.config.internal_ip]
+    let mut node_ip = [network.context.config.internal_ip]
         .into_iter()
         .chain(network.context.config.second_ip);
-    let Some(own) = own.find(IpAddr::is_ipv4) else {
+    let Some(node_ip) = node_ip.find(IpAddr::is_ipv4) else {
         return;
     };
     let (sender, receiver) = watch::channel(Arc::new(BTreeMap::new()));
     let (event, mut events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
     let announcer = Announcer {
-        address: SocketAddr::new(own, network.context.config.listen.port()),
+        address: SocketAddr::new(node_ip, network.context.config.listen.port()),
         assignments: receiver,
         events: event,
     };
@@ -167,7 +167,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     let mut services = network.services.clone();
     let mut candidates = network.candidates.subscribe();
     let mut l2_config = L2Config::default();
-    let mut owned: BTreeMap<Ipv4Addr, Owner> = BTreeMap::new();
+    let mut ip_owners: BTreeMap<Ipv4Addr, Owner> = BTreeMap::new();
     let mut link_cache = LinkCache::default();
     let mut due = Instant::now();
     loop {
@@ -187,22 +187,23 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 None => break,
             },
             Some(event) = events.recv() => {
-                record_event(&network, &owned, event);
+                record_event(&network, &ip_owners, event);
                 false
             }
             () = tokio::time::sleep_until(due) => {
                 due = Instant::now() + RESYNC_INTERVAL;
                 let view = services.borrow_and_update().clone();
-                // An incomplete list would withdraw addresses that are being announced.
+                // Wait for the full Service list, because a partial one would withdraw addresses that are being
+                // announced.
                 if view.is_synced() {
-                    owned = owners(&view);
+                    ip_owners = owners(&view);
                     let nodes = candidates.borrow_and_update().clone();
-                    let query = link_query(&owned, &nodes, &l2_config);
+                    let query = link_query(&ip_owners, &nodes, &l2_config);
                     if let Err(error) = link_cache.refresh(query.0, query.1).await {
                         tracing::warn!(error, "failed to query the host's network interfaces");
                     }
                     let name = &network.context.config.name;
-                    let new = assignments(&owned, &view, &nodes, &l2_config, &link_cache.links, name);
+                    let new = assignments(&ip_owners, &view, &nodes, &l2_config, &link_cache.links, name);
                     sender.send_if_modified(|old| {
                         let changed = **old != new;
                         if changed {
@@ -221,8 +222,8 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     }
     // Dropping the sender stops the thread.
     drop(sender);
-    let ended = tokio::task::spawn_blocking(move || thread.join()).await;
-    if !matches!(ended, Ok(Ok(()))) {
+    let joined = tokio::task::spawn_blocking(move || thread.join()).await;
+    if !matches!(joined, Ok(Ok(()))) {
         tracing::error!("the load balancer announcer thread failed");
     }
 }
@@ -230,11 +231,11 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
 /// Returns the addresses and interface names to look up on the host. Both are empty if no Service has an address from a
 /// pool.
 fn link_query(
-    owned: &BTreeMap<Ipv4Addr, Owner>,
+    ip_owners: &BTreeMap<Ipv4Addr, Owner>,
     nodes: &Candidates,
     l2_config: &L2Config,
 ) -> (BTreeSet<Ipv4Addr>, BTreeSet<String>) {
-    if owned.is_empty() {
+    if ip_owners.is_empty() {
         return Default::default();
     }
     let neighbours = nodes.values().filter_map(|node| match node.address {
@@ -244,16 +245,20 @@ fn link_query(
     let names = l2_config.advertisements.values();
     let names = names.flat_map(|it| it.spec.interfaces.iter().cloned());
     (
-        neighbours.chain(owned.keys().copied()).collect(),
+        neighbours.chain(ip_owners.keys().copied()).collect(),
         names.collect(),
     )
 }
 
 /// Records an announcer event on the Service that owns the address.
-fn record_event(network: &NodeNetwork, owned: &BTreeMap<Ipv4Addr, Owner>, event: AnnouncerEvent) {
+fn record_event(
+    network: &NodeNetwork,
+    ip_owners: &BTreeMap<Ipv4Addr, Owner>,
+    event: AnnouncerEvent,
+) {
     let (AnnouncerEvent::Started(address) | AnnouncerEvent::Conflict(address, _)) = event;
     let services = network.services.borrow().clone();
-    let service = owned.get(&address);
+    let service = ip_owners.get(&address);
     let Some(service) = service.and_then(|owner| services.services.get(&owner.key)) else {
         return;
     };

@@ -11,7 +11,7 @@ pub(super) type Labels = BTreeMap<String, String>;
 
 /// The fields of a pod that NetworkPolicies use. `hostNetwork` pods are excluded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Subject {
+pub(crate) struct PolicyPod {
     namespace: String,
     labels: Labels,
     addresses: Addresses,
@@ -26,9 +26,9 @@ pub(super) struct ClusterState {
     pub policies: BTreeMap<(String, String), ParsedPolicy>,
     pub namespaces: BTreeMap<String, Labels>,
     /// This node's pods, by uid.
-    pub local: BTreeMap<String, Subject>,
+    pub local: BTreeMap<String, PolicyPod>,
     /// All pods that have an IP address in the API, by UID.
-    pub all: BTreeMap<String, Subject>,
+    pub all: BTreeMap<String, PolicyPod>,
 }
 
 /// A parsed NetworkPolicy.
@@ -39,7 +39,7 @@ pub(super) struct ParsedPolicy {
     ingress: Option<Vec<Rule>>,
     egress: Option<Vec<Rule>>,
     /// See [`kinds::policy_references_pods`].
-    pub names_pods: bool,
+    pub references_pods: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -87,9 +87,9 @@ pub(super) fn labels(object: &Value) -> Labels {
         .collect()
 }
 
-impl Subject {
-    /// Builds the subject for a pod with these addresses. Returns `None` for a `hostNetwork` pod.
-    pub fn at(addresses: Addresses, pod: &Value) -> Option<Subject> {
+impl PolicyPod {
+    /// Converts a pod with the given addresses. Returns `None` for a `hostNetwork` pod.
+    pub fn at(addresses: Addresses, pod: &Value) -> Option<PolicyPod> {
         let spec = &pod["spec"];
         if spec["hostNetwork"] == true {
             return None;
@@ -103,7 +103,7 @@ impl Subject {
             let protocol = Protocol::parse(text(&port["protocol"]))?;
             Some((name.to_owned(), protocol, number(&port["containerPort"])?))
         };
-        Some(Subject {
+        Some(PolicyPod {
             namespace: meta::namespace(pod).to_owned(),
             labels: labels(pod),
             addresses,
@@ -111,15 +111,14 @@ impl Subject {
         })
     }
 
-    /// Builds the subject from the IPs in a pod's status. Returns `None` for a terminated pod, whose IP may have been
-    /// reused.
-    pub fn read(pod: &Value) -> Option<Subject> {
+    /// Converts a pod, using the IPs in its status. Returns `None` for a terminated pod, whose IP may have been reused.
+    pub fn read(pod: &Value) -> Option<PolicyPod> {
         let status = &pod["status"];
         let is_terminated = matches!(text(&status["phase"]), "Succeeded" | "Failed");
         let all = items(&status["podIPs"]).iter().map(|one| text(&one["ip"]));
         let addresses = Addresses::read([text(&status["podIP"])].into_iter().chain(all))?;
         (!is_terminated)
-            .then(|| Subject::at(addresses, pod))
+            .then(|| PolicyPod::at(addresses, pod))
             .flatten()
     }
 
@@ -145,7 +144,7 @@ impl ParsedPolicy {
             pods: LabelSelector::from_json(&spec["podSelector"])?,
             ingress: rules("Ingress", "ingress", "from")?,
             egress: rules("Egress", "egress", "to")?,
-            names_pods: kinds::policy_references_pods(policy),
+            references_pods: kinds::policy_references_pods(policy),
         })
     }
 
@@ -186,7 +185,7 @@ impl Peer {
             },
             pods: match &peer["podSelector"] {
                 Value::Null => LabelSelector::everything(),
-                given => LabelSelector::from_json(given)?,
+                selector => LabelSelector::from_json(selector)?,
             },
         })
     }
@@ -209,21 +208,25 @@ impl Port {
 /// Computes the rules of one IP family for this node's pods. They cover all policies in those pods' namespaces, even
 /// policies that select no local pod, so that adding or removing a pod needs no new rules.
 pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
-    let elsewhere = cluster
+    let remote_pods = cluster
         .all
         .iter()
         .filter(|(uid, _)| !cluster.local.contains_key(*uid));
-    let pods = cluster.local.values().chain(elsewhere.map(|(_, pod)| pod));
+    let pods = cluster
+        .local
+        .values()
+        .chain(remote_pods.map(|(_, pod)| pod));
     let mut interner = SetInterner {
         cluster,
         pods: pods.collect(),
         groups: Vec::new(),
         ports: Vec::new(),
     };
-    let here: BTreeSet<&str> = cluster.local.values().map(|pod| &*pod.namespace).collect();
-    let mut gates = Vec::new();
+    let local_namespaces: BTreeSet<&str> =
+        cluster.local.values().map(|pod| &*pod.namespace).collect();
+    let mut chains = Vec::new();
     for direction in [Direction::Ingress, Direction::Egress] {
-        for namespace in here.iter().copied() {
+        for namespace in local_namespaces.iter().copied() {
             let policies = cluster
                 .policies
                 .iter()
@@ -236,13 +239,13 @@ pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
                 Some(Policy {
                     pods: pods.filter_map(|pod| A::select(&pod.addresses)).collect(),
                     allowed: rules
-                        .map(|rule| interner.allowance(namespace, rule))
+                        .map(|rule| interner.allow_rule(namespace, rule))
                         .collect(),
                 })
             });
             let policies: Vec<Policy<A>> = policies.collect();
             if !policies.is_empty() {
-                gates.push(PolicyChain {
+                chains.push(PolicyChain {
                     direction,
                     policies,
                 });
@@ -250,7 +253,7 @@ pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
         }
     }
     Policies {
-        chains: gates,
+        chains,
         groups: interner
             .groups
             .iter()
@@ -267,7 +270,7 @@ pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
 /// Assigns an index to each distinct peer group and named port, so that equal ones share a set.
 struct SetInterner<'a> {
     cluster: &'a ClusterState,
-    pods: Vec<&'a Subject>,
+    pods: Vec<&'a PolicyPod>,
     groups: Vec<Group<'a>>,
     ports: Vec<(Protocol, &'a str)>,
 }
@@ -289,7 +292,7 @@ fn intern<T: PartialEq>(list: &mut Vec<T>, item: T) -> usize {
 }
 
 impl<'a> SetInterner<'a> {
-    fn allowance<A: Address>(&mut self, namespace: &'a str, rule: &'a Rule) -> AllowRule<A> {
+    fn allow_rule<A: Address>(&mut self, namespace: &'a str, rule: &'a Rule) -> AllowRule<A> {
         let mut peers = Peers::default();
         for peer in &rule.peers {
             match peer {
@@ -327,8 +330,8 @@ impl<'a> SetInterner<'a> {
             Ok(one) => [one].into(),
             Err(selector) => {
                 let all = self.cluster.namespaces.iter();
-                let chosen = all.filter(|(_, labels)| selector.matches(labels));
-                chosen.map(|(name, _)| &**name).collect()
+                let selected = all.filter(|(_, labels)| selector.matches(labels));
+                selected.map(|(name, _)| &**name).collect()
             }
         };
         let pods = self

@@ -1,12 +1,12 @@
 //! NetworkPolicy enforcement: watches the policies and programs the kernel rules for this node's pods.
 //!
-//! Pods on other nodes and namespaces are watched only while a policy selects peers by label or uses named ports.
+//! Namespaces and the pods of other nodes are watched only while a policy selects peers by label or uses named ports.
 
 mod derive;
 
 use crate::host::checkpoint::Record;
 use crate::network::{NodeNetwork, ipv6};
-pub(crate) use derive::Subject;
+pub(crate) use derive::PolicyPod;
 use derive::{ClusterState, ParsedPolicy};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
@@ -34,13 +34,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a new pod waits for its policy rules to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A generation that covers all past and future changes.
+/// A generation number higher than any real one. Setting it as the applied generation releases all current and future
+/// waiters.
 const ALL_GENERATIONS: u64 = u64::MAX;
 
 /// This node's pods by UID, and a generation that counts their changes.
 #[derive(Clone, Debug, Default)]
 struct LocalPods {
-    pods: BTreeMap<String, Subject>,
+    pods: BTreeMap<String, PolicyPod>,
     generation: u64,
 }
 
@@ -55,8 +56,8 @@ impl Policies {
     /// Starts with the pods of the previous agent, so that the first rule sync includes them.
     pub fn new(records: &[Record]) -> Policies {
         let mut pods = BTreeMap::new();
-        for (uid, kept) in records {
-            if let Some((pod, runtime)) = kept
+        for (uid, saved) in records {
+            if let Some((pod, runtime)) = saved
                 && let SandboxState::Ready { ip } = &runtime.sandbox
                 && let Some(addresses) = ipv6::addresses(ip, runtime.second_ip.as_deref())
                 && let Some(subject) = subject(pod, addresses)
@@ -94,8 +95,8 @@ impl Policies {
 
     /// Waits until the kernel rules include this generation.
     pub async fn wait_until_applied(&self, change: u64) -> Result<(), String> {
-        let mut now = self.applied_generation.subscribe();
-        let reached = now.wait_for(|now| *now >= change);
+        let mut current = self.applied_generation.subscribe();
+        let reached = current.wait_for(|current| *current >= change);
         match tokio::time::timeout(APPLY_TIMEOUT, reached).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err("timed out waiting for NetworkPolicies to be applied".to_owned()),
@@ -103,8 +104,8 @@ impl Policies {
     }
 }
 
-fn subject(pod: &Pod, addresses: Addresses) -> Option<Subject> {
-    Subject::at(addresses, &pod.write().ok()?)
+fn subject(pod: &Pod, addresses: Addresses) -> Option<PolicyPod> {
+    PolicyPod::at(addresses, &pod.write().ok()?)
 }
 
 /// Watches of all pods and namespaces, which policies may select as peers.
@@ -124,10 +125,10 @@ enum PeerChange {
 impl PeerWatches {
     fn run(client: &Client) -> PeerWatches {
         let start = |kind| Informer::start(client.clone(), kind, InformerOptions::default());
-        let (of_pods, pods) = start(kinds::POD);
-        let (of_namespaces, namespaces) = start(kinds::NAMESPACE);
+        let (pod_informer, pods) = start(kinds::POD);
+        let (namespace_informer, namespaces) = start(kinds::NAMESPACE);
         PeerWatches {
-            _informers: [of_pods, of_namespaces],
+            _informers: [pod_informer, namespace_informer],
             pods,
             namespaces,
             pods_listed: false,
@@ -191,7 +192,7 @@ impl State {
             .cluster
             .policies
             .values()
-            .any(|parsed| parsed.names_pods);
+            .any(|parsed| parsed.references_pods);
         if needed != self.peers.is_some() {
             self.peers = needed.then(|| PeerWatches::run(client));
             self.cluster.all.clear();
@@ -201,13 +202,16 @@ impl State {
     }
 
     /// Syncs the kernel rules for the given local pods. With `None`, only restores rules that were removed.
-    fn sync_rules(&mut self, local: Option<BTreeMap<String, Subject>>) -> Result<(), NetworkError> {
+    fn sync_rules(
+        &mut self,
+        local: Option<BTreeMap<String, PolicyPod>>,
+    ) -> Result<(), NetworkError> {
         let Some(local) = local else {
             restore_if_removed(&mut self.rules)?;
             return self.ipv6_rules.as_mut().map_or(Ok(()), restore_if_removed);
         };
         self.cluster.local = local;
-        if self.cluster.local.values().any(Subject::has_ipv6) {
+        if self.cluster.local.values().any(PolicyPod::has_ipv6) {
             self.ipv6_rules.get_or_insert_default();
         }
         write(&mut self.rules, &self.cluster)?;
@@ -224,7 +228,7 @@ impl State {
         };
         match peer_change {
             PeerChange::Pod(Change::Upsert(pod)) => {
-                let (uid, new) = (meta::uid(&pod), Subject::read(&pod));
+                let (uid, new) = (meta::uid(&pod), PolicyPod::read(&pod));
                 let changed = all.get(uid) != new.as_ref();
                 match new {
                     Some(new) => all.insert(uid.to_owned(), new),
@@ -312,18 +316,18 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             () = tokio::time::sleep_until(due.unwrap_or(resync_at)) => {
                 let is_due = due.take().is_some();
                 if !is_due || state.is_synced() {
-                    let now = local.borrow().clone();
-                    let began = Instant::now();
-                    match sync_rules(state, is_due.then_some(now.pods)).await {
-                        Ok((kept, Ok(()))) => {
-                            state = kept;
+                    let current = local.borrow().clone();
+                    let started = Instant::now();
+                    match sync_rules(state, is_due.then_some(current.pods)).await {
+                        Ok((saved, Ok(()))) => {
+                            state = saved;
                             if is_due {
-                                network.policies.applied_generation.send_replace(now.generation);
+                                network.policies.applied_generation.send_replace(current.generation);
                                 network.set_network_problem("policies", None);
                             }
                         }
-                        Ok((kept, Err(error))) => {
-                            state = kept;
+                        Ok((saved, Err(error))) => {
+                            state = saved;
                             tracing::error!(%error, "failed to apply NetworkPolicy rules");
                             network.set_network_problem("policies", Some(error));
                             due = Some(Instant::now() + RETRY_INTERVAL);
@@ -334,7 +338,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                             return;
                         }
                     }
-                    debounce = MIN_DEBOUNCE_DELAY.max(began.elapsed() * DEBOUNCE_FACTOR);
+                    debounce = MIN_DEBOUNCE_DELAY.max(started.elapsed() * DEBOUNCE_FACTOR);
                     resync_at = Instant::now() + RESYNC_INTERVAL;
                 }
                 false
@@ -372,7 +376,7 @@ fn restore_if_removed<A: Address>(rules: &mut PolicyRules<A>) -> Result<(), Netw
 /// Runs [`State::sync_rules`] on a blocking thread.
 async fn sync_rules(
     mut state: State,
-    local: Option<BTreeMap<String, Subject>>,
+    local: Option<BTreeMap<String, PolicyPod>>,
 ) -> Result<(State, Result<(), String>), tokio::task::JoinError> {
     tokio::task::spawn_blocking(move || {
         let written = state.sync_rules(local).map_err(|error| error.to_string());

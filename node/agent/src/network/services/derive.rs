@@ -87,17 +87,17 @@ pub(super) fn rules_of<A: Address>(
         .flatten()
         .filter_map(|ip| ip.parse().ok())
         .collect();
-    let mut guarded_ips: Vec<A> = Vec::new();
+    let mut restricted_ips: Vec<A> = Vec::new();
     let ingress = service
         .status
         .as_ref()
         .and_then(|s| s.load_balancer.as_ref())
         .and_then(|b| b.ingress.as_ref());
     for entry in ingress.into_iter().flatten() {
-        guarded_ips.extend(entry.ip.iter().filter_map(|ip| ip.parse::<A>().ok()));
+        restricted_ips.extend(entry.ip.iter().filter_map(|ip| ip.parse::<A>().ok()));
     }
-    external_ips.extend(&guarded_ips);
-    let sole_ips: Vec<A> = metallb::allocated_ips_typed(service)
+    external_ips.extend(&restricted_ips);
+    let service_only_ips: Vec<A> = metallb::allocated_ips_typed(service)
         .into_iter()
         .filter_map(A::from_ip)
         .collect();
@@ -120,8 +120,8 @@ pub(super) fn rules_of<A: Address>(
         };
         let label = port.name.clone().unwrap_or_else(|| number.to_string());
         let SelectedEndpoints {
-            anywhere,
-            local_only: kept,
+            cluster_wide: anywhere,
+            local_only: local_endpoints,
         } = select_endpoints(services, key, port, topology);
         rules.push(ServiceRule {
             name: format!("{}/{}:{label}", key.0, key.1),
@@ -133,12 +133,12 @@ pub(super) fn rules_of<A: Address>(
             node_port: port_number(port.node_port),
             at_loopback: false,
             endpoints: anywhere,
-            local_only_endpoints: kept,
+            local_only_endpoints: local_endpoints,
             affinity: affinity(spec),
             external_local: local(&spec.external_traffic_policy),
             internal_local: local(&spec.internal_traffic_policy),
-            restricted_ips: guarded_ips.clone(),
-            service_only_ips: sole_ips.clone(),
+            restricted_ips: restricted_ips.clone(),
+            service_only_ips: service_only_ips.clone(),
             sources: sources.clone(),
         });
     }
@@ -342,7 +342,7 @@ mod tests {
         services
     }
 
-    const HERE: NodeTopology<'_> = NodeTopology {
+    const LOCAL_TOPOLOGY: NodeTopology<'_> = NodeTopology {
         node: "n1",
         zone: Some("z1"),
     };
@@ -362,7 +362,7 @@ mod tests {
     #[test]
     fn rules_select_ready_endpoints() {
         let mut services = cluster();
-        let derived = rules(&services, HERE);
+        let derived = rules(&services, LOCAL_TOPOLOGY);
         assert_eq!(derived.len(), 2);
         assert_eq!(derived[0].node_port, Some(30080));
         let only = Endpoint {
@@ -383,11 +383,11 @@ mod tests {
                 {"addresses": ["10.42.1.6"], "conditions": {"ready": false, "serving": true, "terminating": true}}
             ]
         })));
-        assert_eq!(rules(&services, HERE)[0].endpoints.len(), 1);
+        assert_eq!(rules(&services, LOCAL_TOPOLOGY)[0].endpoints.len(), 1);
         services.apply_slice_change(Change::Delete(
             json!({"metadata": {"namespace": "default", "name": "my-web-1"}}),
         ));
-        assert_eq!(rules(&services, HERE)[0].endpoints, []);
+        assert_eq!(rules(&services, LOCAL_TOPOLOGY)[0].endpoints, []);
     }
 
     #[test]
@@ -399,8 +399,8 @@ mod tests {
             assert_eq!(derived, rules(services, topology));
             derived
         };
-        let all = check(&services, HERE);
-        assert_eq!(check(&services, HERE), all);
+        let all = check(&services, LOCAL_TOPOLOGY);
+        assert_eq!(check(&services, LOCAL_TOPOLOGY), all);
         let slice = |address: &str, zone: &str| {
             json!({
                 "metadata": {"namespace": "default", "name": "my-web-1",
@@ -413,20 +413,20 @@ mod tests {
             })
         };
         services.apply_slice_change(Change::Upsert(slice("10.42.0.9", "z1")));
-        let changed = check(&services, HERE);
+        let changed = check(&services, LOCAL_TOPOLOGY);
         assert_eq!(changed[0].endpoints.len(), 1);
         // In another zone, the node selects different endpoints.
-        let there = NodeTopology {
+        let other_zone = NodeTopology {
             zone: Some("z3"),
-            ..HERE
+            ..LOCAL_TOPOLOGY
         };
-        assert_ne!(check(&services, there), changed);
+        assert_ne!(check(&services, other_zone), changed);
         services.apply_slice_change(Change::Delete(slice("10.42.0.9", "z1")));
-        assert_eq!(check(&services, there)[0].endpoints, []);
+        assert_eq!(check(&services, other_zone)[0].endpoints, []);
         services.apply_service_change(Change::Delete(
             json!({"metadata": {"namespace": "default", "name": "my-web"}}),
         ));
-        assert_eq!(check(&services, there), []);
+        assert_eq!(check(&services, other_zone), []);
     }
 
     #[test]
@@ -450,13 +450,13 @@ mod tests {
             services.clone()
         };
         let both = set(&["10.43.0.7", "fd43::7"]);
-        let ipv4 = &rules(&both, HERE)[0];
+        let ipv4 = &rules(&both, LOCAL_TOPOLOGY)[0];
         assert_eq!(ipv4.cluster_ips, [Ipv4Addr::new(10, 43, 0, 7)]);
         assert_eq!(ipv4.external_ips, [Ipv4Addr::new(192, 0, 2, 7)]);
         assert_eq!(ipv4.endpoints.len(), 1);
         // The source ranges admit no IPv4 client.
         assert_eq!(ipv4.sources, [Cidr::single(Ipv4Addr::UNSPECIFIED)]);
-        let ipv6 = &RuleCache::<Ipv6Addr>::default().rules(&both, HERE)[0];
+        let ipv6 = &RuleCache::<Ipv6Addr>::default().rules(&both, LOCAL_TOPOLOGY)[0];
         assert_eq!(ipv6.cluster_ips, ["fd43::7".parse::<Ipv6Addr>().unwrap()]);
         assert_eq!(ipv6.node_port, Some(30080));
         let address: Ipv6Addr = "fd42::5".parse().unwrap();
@@ -467,8 +467,13 @@ mod tests {
         );
         // A node port is open only in the Service's IP families.
         let one = set(&["fd43::7"]);
-        assert_eq!(rules(&one, HERE), []);
-        assert_eq!(RuleCache::<Ipv6Addr>::default().rules(&one, HERE).len(), 1);
+        assert_eq!(rules(&one, LOCAL_TOPOLOGY), []);
+        assert_eq!(
+            RuleCache::<Ipv6Addr>::default()
+                .rules(&one, LOCAL_TOPOLOGY)
+                .len(),
+            1
+        );
         let variables = environment(&one, "default", true);
         assert_eq!(variables["MY_WEB_SERVICE_HOST"], "fd43::7");
         assert_eq!(variables["MY_WEB_PORT"], "tcp://[fd43::7]:80");

@@ -1,8 +1,8 @@
-//! `healthCheckNodePort`: tells an external load balancer whether this node has endpoints for a Service.
+//! `healthCheckNodePort`: reports to an external load balancer whether this node has endpoints for a Service.
 
 use super::derive::{has_other_proxy, port_number};
 use super::{Key, Services, topology};
-use crate::http_response::{Body, document};
+use crate::http_response::{Body, json_response};
 use crate::network::NodeNetwork;
 use http::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -38,9 +38,9 @@ pub(crate) async fn serve(network: Arc<NodeNetwork>, shutdown: CancellationToken
     let mut view = network.services.clone();
     let mut open = BTreeMap::new();
     loop {
-        let wanted = ports(&view.borrow_and_update());
-        open.retain(|port, _| wanted.contains(port));
-        for (port, key) in wanted {
+        let desired = ports(&view.borrow_and_update());
+        open.retain(|port, _| desired.contains(port));
+        for (port, key) in desired {
             open.entry((port, key.clone())).or_insert_with(|| {
                 AbortOnDropHandle::new(tokio::spawn(serve_port(network.clone(), port, key)))
             });
@@ -105,7 +105,7 @@ fn health_response(network: &NodeNetwork, key: &Key) -> Response<Body> {
         &network.context.config.name,
     );
     let is_healthy = network.network_problem().is_none();
-    let mut response = document(&json!({
+    let mut response = json_response(&json!({
         "service": {"namespace": key.0, "name": key.1}, "localEndpoints": count, "serviceProxyHealthy": is_healthy,
     }));
     response

@@ -33,7 +33,7 @@ fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
     if spec.host_network == Some(true) {
         return Vec::new();
     }
-    let title = |port: u16| {
+    let rule_name = |port: u16| {
         let text = |value: &Option<String>| value.clone().unwrap_or_default();
         let metadata = &pod.metadata;
         format!(
@@ -50,7 +50,7 @@ fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     let rule = |port: &k8s_openapi::api::core::v1::ContainerPort| {
         let host_port = port_number(port.host_port)?;
-        let only: Option<A> = match port.host_ip.as_deref().unwrap_or_default() {
+        let host_ip: Option<A> = match port.host_ip.as_deref().unwrap_or_default() {
             // Match every address of the node. `0.0.0.0` matches all IPv4 addresses.
             "" | "::" => None,
             // The kernel cannot redirect traffic from the IPv6 loopback address.
@@ -58,13 +58,13 @@ fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
             ip => Some(ip.parse::<A>().ok()?).filter(|ip| ip.number() != 0),
         };
         Some(ServiceRule {
-            name: title(host_port),
+            name: rule_name(host_port),
             protocol: Protocol::parse(port.protocol.as_deref().unwrap_or("TCP"))?,
             cluster_ips: Vec::new(),
             external_ips: Vec::new(),
-            host_ips: only.into_iter().collect(),
+            host_ips: host_ip.into_iter().collect(),
             port: host_port,
-            node_port: only.is_none().then_some(host_port),
+            node_port: host_ip.is_none().then_some(host_port),
             at_loopback: A::BITS == 32,
             endpoints: vec![Endpoint {
                 address,
@@ -118,8 +118,11 @@ mod tests {
         let derived = PodPorts::of(&pod, &addresses).ipv6;
         assert_eq!((derived.len(), derived[0].node_port), (1, Some(80)));
         assert_eq!(Some(derived[0].endpoints[0].address), addresses.ipv6());
-        let mut own = pod.clone();
-        own.spec.as_mut().unwrap().host_network = Some(true);
-        assert_eq!(PodPorts::of(&own, &addresses), PodPorts::default());
+        let mut host_network_pod = pod.clone();
+        host_network_pod.spec.as_mut().unwrap().host_network = Some(true);
+        assert_eq!(
+            PodPorts::of(&host_network_pod, &addresses),
+            PodPorts::default()
+        );
     }
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-pub(crate) use topology::{NodeTopology, hosts};
+pub(crate) use topology::{NodeTopology, endpoint_nodes};
 use trireme_client::{Change, Informer, InformerOptions};
 use trireme_model::typed::Typed;
 use trireme_model::{kinds, meta};
@@ -153,7 +153,7 @@ fn key(object: &serde_json::Value) -> Key {
 }
 
 /// The channels that publish Services and DNS records to other tasks.
-pub(crate) struct Published {
+pub(crate) struct Publishers {
     pub view: watch::Sender<Arc<Services>>,
     pub names: watch::Sender<Arc<Snapshot>>,
 }
@@ -161,7 +161,7 @@ pub(crate) struct Published {
 /// Watches Services and EndpointSlices and updates the kernel rules, the DNS records and the published snapshot.
 pub(crate) async fn run(
     network: Arc<NodeNetwork>,
-    published: Published,
+    published: Publishers,
     shutdown: CancellationToken,
 ) {
     let options = InformerOptions::default;
@@ -174,16 +174,16 @@ pub(crate) async fn run(
     );
     let (kernel_sender, kernel) = watch::channel(Arc::new(Services::default()));
     let mut kernel_task = tokio::spawn(sync_rules_loop(network.clone(), kernel, shutdown.clone()));
-    let mut now = Services::default();
+    let mut current = Services::default();
     let mut last_sync = Instant::now();
     loop {
         let mut changed = tokio::select! {
             change = services.recv() => match change {
-                Some(change) => now.apply_service_change(change),
+                Some(change) => current.apply_service_change(change),
                 None => break,
             },
             change = slices.recv() => match change {
-                Some(change) => now.apply_slice_change(change),
+                Some(change) => current.apply_slice_change(change),
                 None => break,
             },
             () = shutdown.cancelled() => break,
@@ -197,13 +197,13 @@ pub(crate) async fn run(
         while last_sync.elapsed() < MIN_SYNC_INTERVAL {
             tokio::select! {
                 () = &mut deadline => break,
-                Some(change) = services.recv() => changed |= now.apply_service_change(change),
-                Some(change) = slices.recv() => changed |= now.apply_slice_change(change),
+                Some(change) = services.recv() => changed |= current.apply_service_change(change),
+                Some(change) = slices.recv() => changed |= current.apply_slice_change(change),
             }
         }
         last_sync = Instant::now();
-        let view = Arc::new(now.clone());
-        // An incomplete list would remove rules that are still in use.
+        let view = Arc::new(current.clone());
+        // Wait for the full lists, because partial ones would remove rules that are still in use.
         if view.is_synced() {
             kernel_sender.send_replace(view.clone());
             let last = published.view.borrow().clone();
@@ -222,7 +222,7 @@ pub(crate) async fn run(
     }
 }
 
-/// The node label that names its zone.
+/// The label that contains a node's zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The kernel's Service rules for both IP families.

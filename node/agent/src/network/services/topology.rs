@@ -19,7 +19,7 @@ pub(crate) struct NodeTopology<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SelectedEndpoints<A> {
     /// Endpoints for the `Cluster` traffic policy.
-    pub anywhere: Vec<Endpoint<A>>,
+    pub cluster_wide: Vec<Endpoint<A>>,
     /// Additional endpoints on this node, for the `Local` traffic policy.
     pub local_only: Vec<Endpoint<A>>,
 }
@@ -51,23 +51,23 @@ pub(super) fn select_endpoints<A: Address>(
     topology: NodeTopology<'_>,
 ) -> SelectedEndpoints<A> {
     let usable = usable_endpoints(services, key, port, topology.node);
-    let of = |wanted: Health, local: bool| -> Vec<Endpoint<A>> {
+    let select = |required: Health, local: bool| -> Vec<Endpoint<A>> {
         let all = usable.iter();
         let all =
-            all.filter(|(endpoint, (health, _))| *health == wanted && (endpoint.local || !local));
+            all.filter(|(endpoint, (health, _))| *health == required && (endpoint.local || !local));
         all.map(|(endpoint, _)| *endpoint).collect()
     };
     let or_terminating = |ready: Vec<Endpoint<A>>, local: bool| match ready.is_empty() {
-        true => of(Health::Terminating, local),
+        true => select(Health::Terminating, local),
         false => ready,
     };
-    let anywhere = filter_by_hints(&usable, topology)
-        .unwrap_or_else(|| or_terminating(of(Health::Ready, false), false));
-    let mut local_only = or_terminating(of(Health::Ready, true), true);
-    // `anywhere` is sorted, as the binary search requires.
-    local_only.retain(|endpoint| anywhere.binary_search(endpoint).is_err());
+    let cluster_wide = filter_by_hints(&usable, topology)
+        .unwrap_or_else(|| or_terminating(select(Health::Ready, false), false));
+    let mut local_only = or_terminating(select(Health::Ready, true), true);
+    // `cluster_wide` is sorted, as the binary search requires.
+    local_only.retain(|endpoint| cluster_wide.binary_search(endpoint).is_err());
     SelectedEndpoints {
-        anywhere,
+        cluster_wide,
         local_only,
     }
 }
@@ -79,10 +79,10 @@ fn usable_endpoints<'a, A: Address>(
     port: &ServicePort,
     node: &str,
 ) -> EndpointMap<'a, A> {
-    let wanted = port.name.as_deref().unwrap_or_default();
+    let required = port.name.as_deref().unwrap_or_default();
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let matches = |p: &&EndpointPort| {
-        p.name.as_deref().unwrap_or_default() == wanted
+        p.name.as_deref().unwrap_or_default() == required
             && p.protocol.as_deref().unwrap_or("TCP") == protocol
     };
     let mut usable = EndpointMap::new();
@@ -118,8 +118,8 @@ fn usable_endpoints<'a, A: Address>(
     usable
 }
 
-/// Returns the ready endpoints whose hints name this node, or else its zone. Returns `None` if an endpoint lacks hints
-/// or none matches, in which case all endpoints are used.
+/// Returns the ready endpoints that are hinted for this node, or else for its zone. Returns `None` if an endpoint lacks
+/// hints or none matches, in which case all endpoints are used.
 fn filter_by_hints<A: Address>(
     usable: &EndpointMap<'_, A>,
     topology: NodeTopology<'_>,
@@ -155,7 +155,7 @@ fn filter_by_hints<A: Address>(
 
 /// Returns the number of a Service's ready endpoints on a node. A dual-stack pod counts once.
 pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
-    let of = |family: &str| {
+    let select = |family: &str| {
         let slices = services
             .slices_of(key)
             .filter(|it| it.address_type == family);
@@ -165,23 +165,23 @@ pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
         });
         here.map(|it| &it.addresses).collect::<BTreeSet<_>>().len()
     };
-    of("IPv4").max(of("IPv6"))
+    select("IPv4").max(select("IPv6"))
 }
 
 /// Returns the nodes that can receive a Service's traffic under the `Local` policy: those with a ready endpoint or, if
 /// there are none, with a terminating endpoint that is still serving.
-pub(crate) fn hosts<'a>(services: &'a Services, key: &Key) -> BTreeSet<&'a str> {
+pub(crate) fn endpoint_nodes<'a>(services: &'a Services, key: &Key) -> BTreeSet<&'a str> {
     let slices = services.slices_of(key);
     let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
     let usable = endpoints.filter_map(|it| Some((it.node_name.as_deref()?, health(it)?)));
     let usable: Vec<(&str, Health)> = usable.collect();
-    let of = |wanted: Health| -> BTreeSet<&'a str> {
-        let all = usable.iter().filter(|(_, health)| *health == wanted);
+    let select = |required: Health| -> BTreeSet<&'a str> {
+        let all = usable.iter().filter(|(_, health)| *health == required);
         all.map(|(node, _)| *node).collect()
     };
-    let ready = of(Health::Ready);
+    let ready = select(Health::Ready);
     match ready.is_empty() {
-        true => of(Health::Terminating),
+        true => select(Health::Terminating),
         false => ready,
     }
 }
@@ -221,7 +221,7 @@ mod tests {
         let topology = NodeTopology { node, zone };
         let found = select_endpoints(&services(endpoints), &key(), &port, topology);
         let last = |all: Vec<Endpoint>| all.iter().map(|it| it.address.octets()[3]).collect();
-        (last(found.anywhere), last(found.local_only))
+        (last(found.cluster_wide), last(found.local_only))
     }
 
     fn zones(zone: &str) -> Value {
@@ -234,8 +234,8 @@ mod tests {
         assert_eq!(selected(&all, "n1", Some("z1")), (vec![1, 3], vec![]));
         assert_eq!(selected(&all, "n3", Some("z2")), (vec![4], vec![]));
         // A local endpoint that is hinted for another zone still serves `Local` traffic.
-        let lent = [(1, zones("z1")), (2, zones("z2")), (4, zones("z2"))];
-        assert_eq!(selected(&lent, "n1", Some("z1")), (vec![1], vec![2]));
+        let cross_zone = [(1, zones("z1")), (2, zones("z2")), (4, zones("z2"))];
+        assert_eq!(selected(&cross_zone, "n1", Some("z1")), (vec![1], vec![2]));
         for (node, zone) in [("n9", Some("z9")), ("n9", None)] {
             assert_eq!(selected(&all, node, zone), (vec![1, 3, 4], vec![]));
         }
@@ -270,7 +270,7 @@ mod tests {
         assert_eq!(selected(&one, "n3", None), (vec![4], vec![]));
         let hosts = |endpoints: &[(u8, Value)]| {
             let services = services(endpoints);
-            let hosts = super::hosts(&services, &key()).into_iter();
+            let hosts = super::endpoint_nodes(&services, &key()).into_iter();
             hosts.map(str::to_owned).collect::<Vec<_>>()
         };
         assert_eq!(hosts(&one), ["n3"]);

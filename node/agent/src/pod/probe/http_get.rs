@@ -50,8 +50,9 @@ impl Url<'_> {
         }
         let (mut path, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
         let mut own = self.path.split('?').next()?;
-        if let Some(named) = path.strip_prefix("//") {
-            let (address, below) = named.split_at(named.find('/').unwrap_or(named.len()));
+        if let Some(without_scheme) = path.strip_prefix("//") {
+            let (address, url_path) =
+                without_scheme.split_at(without_scheme.find('/').unwrap_or(without_scheme.len()));
             let address: Uri = address.parse().ok()?;
             if address.host()?.trim_matches(['[', ']']) != self.host {
                 return None;
@@ -59,15 +60,15 @@ impl Url<'_> {
             next.port = address
                 .port_u16()
                 .unwrap_or(if next.secure { 443 } else { 80 });
-            (own, path) = ("/", below);
+            (own, path) = ("/", url_path);
         }
-        let whole = match path.chars().next() {
+        let full_path = match path.chars().next() {
             None => own.to_owned(),
             Some('/') => path.to_owned(),
             Some(_) => format!("{}/{path}", own.rsplit_once('/')?.0),
         };
         let mut parts = Vec::new();
-        for part in whole.split('/').skip(1) {
+        for part in full_path.split('/').skip(1) {
             match part {
                 "." => {}
                 ".." => parts.truncate(parts.len().saturating_sub(1)),
@@ -182,7 +183,7 @@ fn unverified() -> Arc<rustls::ClientConfig> {
     match trireme_client::unverified_config() {
         Ok(config) => Arc::new(config),
         // ring supports the default TLS versions, so an error here is a bug.
-        Err(error) => unreachable!("default TLS versions: {error}"),
+        Err(error) => unreachable!("the default TLS versions are not supported: {error}"),
     }
 }
 
@@ -192,13 +193,13 @@ mod tests {
 
     #[test]
     fn follows_redirects_only_on_same_host() {
-        let here = Url {
+        let base = Url {
             secure: false,
             host: "10.42.0.5",
             port: 8080,
             path: "/a/b?c=/d".to_owned(),
         };
-        let resolve = |location: &str| here.resolve_redirect(location).map(|url| url.to_string());
+        let resolve = |location: &str| base.resolve_redirect(location).map(|url| url.to_string());
         for (location, url) in [
             ("/x?to=http://y#z", "http://10.42.0.5:8080/x?to=http://y"),
             ("x/", "http://10.42.0.5:8080/a/x/"),

@@ -19,7 +19,7 @@ use trireme_network::PROBE_MARK;
 
 /// Number of bytes kept from a response body or command output, as in the kubelet.
 const OUTPUT_MAX_BYTES: usize = 10 * 1024;
-/// Timeout for a hook that has none of its own.
+/// Timeout for a lifecycle hook when the caller specifies none.
 const DEFAULT_HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The container that a probe or hook targets.
@@ -36,11 +36,11 @@ pub(crate) struct Target<'a> {
 impl Target<'_> {
     /// Connects to an address. Connections to the pod's own IP bypass its proxy.
     async fn connect(&self, address: &str) -> std::io::Result<TcpStream> {
-        let own = address
+        let pod_address = address
             .parse()
             .ok()
             .filter(|to: &SocketAddr| to.ip().to_string() == self.ip);
-        match own {
+        match pod_address {
             Some(to) if self.intercepted => {
                 let socket = match to {
                     SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -111,11 +111,11 @@ pub(crate) async fn hook(
 }
 
 async fn run(target: &Target<'_>, command: &[String], timeout: Duration) -> Result<(), Failure> {
-    let ran = target
+    let result = target
         .runtime
         .exec_collect(target.id, command, timeout, OUTPUT_MAX_BYTES)
         .await;
-    match ran {
+    match result {
         Ok(output) if output.status.exit_code == 0 => Ok(()),
         Ok(output) => {
             let text = String::from_utf8_lossy(&output.output)

@@ -34,21 +34,21 @@ fn is_terminating(snapshot: &PodSnapshot) -> bool {
 /// Waits until the volume is attached and returns its publish context.
 pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, String>, String> {
     let (manager, volume) = (request.manager, request.volume);
-    let wanted = status_name(&volume.driver, &volume.handle);
+    let volume_name = status_name(&volume.driver, &volume.handle);
     let (mut reported, mut node) = (
         manager.drivers.reported.subscribe(),
         manager.context.node.clone(),
     );
-    let arrived = async {
+    let attach_completed = async {
         let since = match reported
-            .wait_for(|reported| reported.contains_key(&wanted))
+            .wait_for(|reported| reported.contains_key(&volume_name))
             .await
         {
-            Ok(reported) => reported.get(&wanted).copied().unwrap_or_default(),
+            Ok(reported) => reported.get(&volume_name).copied().unwrap_or_default(),
             Err(_) => return false,
         };
         // An older Node version may show an attachment from an earlier use of the volume.
-        let is_attached = |node: &Node| version(node) >= since && may_mount(node, &wanted);
+        let is_attached = |node: &Node| version(node) >= since && may_mount(node, &volume_name);
         let attached = node.wait_for(|node| node.as_deref().is_some_and(is_attached));
         attached.await.is_ok()
     };
@@ -69,7 +69,7 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
     };
     let waiting = async {
         tokio::select! {
-            attached = arrived => match attached {
+            attached = attach_completed => match attached {
                 true => Ok(()),
                 false => Err("the agent is shutting down".to_owned()),
             },

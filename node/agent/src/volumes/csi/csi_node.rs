@@ -60,8 +60,8 @@ fn labels(node: &Node, infos: &DriverInfos) -> Map<String, Value> {
 
 /// Returns true if the Node's annotation lists the current drivers. A recreated Node does not.
 pub(super) fn is_published(node: &Node, infos: &DriverInfos) -> bool {
-    let marks = node.metadata.annotations.as_ref();
-    marks.and_then(|marks| marks.get(NODE_IDS)) == node_ids(infos).as_ref()
+    let annotations = node.metadata.annotations.as_ref();
+    annotations.and_then(|annotations| annotations.get(NODE_IDS)) == node_ids(infos).as_ref()
 }
 
 /// Writes the CSINode object and the Node's annotation and labels. Only this node writes them.
@@ -84,18 +84,18 @@ pub(super) async fn write(
         // A driver's node ID or topology keys changed. Entries are immutable, so remove them and add them again.
         Err(error) if error.is_invalid() => {
             let stored = client.get(kind, "", name).await?;
-            let mut kept = stored["spec"]["drivers"]
+            let mut retained = stored["spec"]["drivers"]
                 .as_array()
                 .cloned()
                 .unwrap_or_default();
-            let wanted = entries(infos);
+            let desired = entries(infos);
             let is_same = |one: &Value, other: &Value| {
                 ["name", "nodeID", "topologyKeys"]
                     .iter()
                     .all(|field| one[field] == other[field])
             };
-            kept.retain(|entry| wanted.iter().any(|it| is_same(it, entry)));
-            for patch in [&json!({"spec": {"drivers": kept}}), &object] {
+            retained.retain(|entry| desired.iter().any(|it| is_same(it, entry)));
+            for patch in [&json!({"spec": {"drivers": retained}}), &object] {
                 client
                     .patch(kind, "", name, "", PatchType::Merge, patch)
                     .await?;
@@ -112,12 +112,12 @@ pub(super) async fn write(
     if is_published(node, infos) {
         return Ok(());
     }
-    let marks = json!({"metadata": {
+    let annotations = json!({"metadata": {
         "labels": labels(node, infos),
         "annotations": {NODE_IDS: node_ids(infos)},
     }});
     let patched = client
-        .patch(kinds::NODE, "", name, "", PatchType::Merge, &marks)
+        .patch(kinds::NODE, "", name, "", PatchType::Merge, &annotations)
         .await;
     patched.map(drop)
 }
@@ -150,8 +150,8 @@ mod tests {
             json!({"topology.d/rack": "7"})
         );
         assert!(!is_published(&node, &infos) && is_published(&node, &DriverInfos::new()));
-        let marks = BTreeMap::from([(NODE_IDS.to_owned(), r#"{"d":"i-1"}"#.to_owned())]);
-        node.metadata.annotations = Some(marks);
+        let annotations = BTreeMap::from([(NODE_IDS.to_owned(), r#"{"d":"i-1"}"#.to_owned())]);
+        node.metadata.annotations = Some(annotations);
         assert!(is_published(&node, &infos) && !is_published(&node, &DriverInfos::new()));
     }
 }

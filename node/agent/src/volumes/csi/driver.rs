@@ -69,22 +69,22 @@ impl Driver {
     pub(super) async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), String> {
         let mut node = self.node();
         let call = node.node_stage_volume(request);
-        let done = call_with_timeout("NodeStageVolume", OPERATION_TIMEOUT, call).await;
-        done.map(drop)
+        let result = call_with_timeout("NodeStageVolume", OPERATION_TIMEOUT, call).await;
+        result.map(drop)
     }
 
     pub(super) async fn unstage(&self, request: NodeUnstageVolumeRequest) -> Result<(), String> {
         let mut node = self.node();
         let call = node.node_unstage_volume(request);
-        let done = call_with_timeout("NodeUnstageVolume", OPERATION_TIMEOUT, call).await;
-        done.map(drop)
+        let result = call_with_timeout("NodeUnstageVolume", OPERATION_TIMEOUT, call).await;
+        result.map(drop)
     }
 
     pub(super) async fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), String> {
         let mut node = self.node();
         let call = node.node_publish_volume(request);
-        let done = call_with_timeout("NodePublishVolume", OPERATION_TIMEOUT, call).await;
-        done.map(drop)
+        let result = call_with_timeout("NodePublishVolume", OPERATION_TIMEOUT, call).await;
+        result.map(drop)
     }
 
     pub(super) async fn unpublish(
@@ -93,14 +93,14 @@ impl Driver {
     ) -> Result<(), String> {
         let mut node = self.node();
         let call = node.node_unpublish_volume(request);
-        let done = call_with_timeout("NodeUnpublishVolume", OPERATION_TIMEOUT, call).await;
-        done.map(drop)
+        let result = call_with_timeout("NodeUnpublishVolume", OPERATION_TIMEOUT, call).await;
+        result.map(drop)
     }
 
     pub(super) async fn expand(&self, request: NodeExpandVolumeRequest) -> Result<(), String> {
         let mut node = self.node();
         let call = node.node_expand_volume(request);
-        let done = call_with_timeout("NodeExpandVolume", OPERATION_TIMEOUT, call).await;
-        done.map(drop)
+        let result = call_with_timeout("NodeExpandVolume", OPERATION_TIMEOUT, call).await;
+        result.map(drop)
     }
 }

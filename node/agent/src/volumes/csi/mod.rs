@@ -64,7 +64,7 @@ pub(crate) struct Drivers {
     reported: watch::Sender<BTreeMap<String, u64>>,
     /// Service account tokens for the drivers' `tokenRequests`. Drivers get renewed ones through `requiresRepublish`.
     pub(super) tokens: Tokens,
-    since: Instant,
+    started_at: Instant,
 }
 
 impl Drivers {
@@ -75,12 +75,12 @@ impl Drivers {
             expansion_watches: Mutex::default(),
             reported: watch::Sender::default(),
             tokens: Tokens::new(client),
-            since: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
-    /// Returns `volumesInUse` for the next node status. Any other volume must wait for the following status before it
-    /// is mounted, because this one may cause it to be detached.
+    /// Returns `volumesInUse` for the next node status. A volume that is missing from this list may be detached as a
+    /// result, so it cannot be mounted until a later status includes it.
     pub fn in_use(&self, node: &Path) -> BTreeSet<String> {
         let mut used = BTreeSet::new();
         // Read under the channel's lock, so that no waiter sees a stale report.
@@ -110,12 +110,12 @@ impl Drivers {
     /// Locks a volume against other operations until the guard is dropped.
     async fn lock_volume(&self, volume: &CsiVolume) -> OwnedMutexGuard<()> {
         let name = status_name(&volume.driver, &volume.handle);
-        let one = {
+        let volume_lock = {
             let mut busy = lock(&self.volume_locks);
-            busy.retain(|_, one| Arc::strong_count(one) > 1);
+            busy.retain(|_, volume_lock| Arc::strong_count(volume_lock) > 1);
             busy.entry(name).or_default().clone()
         };
-        one.lock_owned().await
+        volume_lock.lock_owned().await
     }
 }
 
@@ -147,8 +147,8 @@ fn staging(manager: &VolumeManager, driver: &Driver, volume: &CsiVolume) -> Opti
         true => block::staging_path(node, &volume.name),
         false => {
             let drivers = node.join("plugins/kubernetes.io/csi");
-            let own = drivers.join(&volume.driver).join(digest(&volume.handle));
-            own.join("globalmount")
+            let volume_dir = drivers.join(&volume.driver).join(digest(&volume.handle));
+            volume_dir.join("globalmount")
         }
     };
     (driver.capabilities.stages && !volume.inline).then(path)
@@ -227,7 +227,7 @@ impl MountRequest<'_> {
             let applied = blocking(move || group.apply(&path)).await;
             applied.map_err(|error| format!("applyFSGroup failed: {error}"))?;
         }
-        // From here on, other pods rely on the volume being staged.
+        // Once the step is `Mounted`, other pods rely on the volume being staged and skip staging.
         entry.set_step(Step::Mounted)
     }
 
@@ -255,10 +255,10 @@ impl MountRequest<'_> {
         let mut secrets = secrets(manager, volume.publish_secret.as_ref()).await?;
         let mut context = volume.volume_context(self.pod, self.driver_spec);
         if let Some(tokens) = self.tokens().await? {
-            let hidden = self
+            let use_secrets = self
                 .driver_spec
                 .and_then(|it| it.service_account_token_in_secrets);
-            match hidden == Some(true) {
+            match use_secrets == Some(true) {
                 true => secrets.insert(TOKENS_KEY.to_owned(), tokens),
                 false => context.insert(TOKENS_KEY.to_owned(), tokens),
             };
@@ -306,17 +306,17 @@ impl MountRequest<'_> {
 
     /// Returns the pod's tokens for the driver's `tokenRequests`, as JSON keyed by audience.
     async fn tokens(&self) -> Result<Option<String>, String> {
-        let wanted = self.driver_spec.and_then(|it| it.token_requests.as_ref());
+        let requests = self.driver_spec.and_then(|it| it.token_requests.as_ref());
         let mut tokens = Map::new();
-        for request in wanted.into_iter().flatten() {
+        for request in requests.into_iter().flatten() {
             let projection = ServiceAccountTokenProjection {
                 audience: Some(request.audience.clone()),
                 expiration_seconds: request.expiration_seconds,
                 path: request.audience.clone(),
             };
-            let of = &self.manager.drivers.tokens;
-            let got = of.get_with_expiry(self.pod, &self.volume.name, &projection);
-            let (token, end) = got.await?;
+            let token_cache = &self.manager.drivers.tokens;
+            let pending = token_cache.get_with_expiry(self.pod, &self.volume.name, &projection);
+            let (token, end) = pending.await?;
             let end = trireme_model::meta::timestamp(end);
             let token = json!({"token": token, "expirationTimestamp": end});
             tokens.insert(request.audience.clone(), token);
@@ -331,8 +331,8 @@ impl MountRequest<'_> {
         waiting: impl FnOnce() -> String,
     ) -> T {
         let mut work = std::pin::pin!(work);
-        if let Ok(done) = tokio::time::timeout(SLOW_STEP_THRESHOLD, &mut work).await {
-            return done;
+        if let Ok(result) = tokio::time::timeout(SLOW_STEP_THRESHOLD, &mut work).await {
+            return result;
         }
         let name = &self.volume.name;
         let message = format!(
@@ -355,8 +355,10 @@ pub(super) async fn unmount(
     let driver = match manager.drivers.get(&volume.driver) {
         Ok(driver) => driver,
         Err(missing) => {
-            let is_old = entry.record.boot != machine::boot_id();
-            return match is_old && manager.drivers.since.elapsed() > REREGISTRATION_TIMEOUT {
+            let is_from_previous_boot = entry.record.boot != machine::boot_id();
+            return match is_from_previous_boot
+                && manager.drivers.started_at.elapsed() > REREGISTRATION_TIMEOUT
+            {
                 true => entry.remove(),
                 false => Err(missing),
             };
@@ -371,7 +373,7 @@ pub(super) async fn unmount(
     driver.unpublish(request).await?;
     require_unmounted(path)?;
     if volume.block {
-        block::clear(path);
+        block::remove_publish_path(path);
     }
     let others = entry.others(node);
     if let Some(staging) = staging(manager, &driver, volume)
@@ -383,7 +385,7 @@ pub(super) async fn unmount(
         };
         driver.unstage(request).await?;
         require_unmounted(&staging)?;
-        // Do not delete files that the driver left behind.
+        // Remove the directories only if they are empty, so that files left by the driver are not deleted.
         let _ = std::fs::remove_dir(&staging);
         let _ = staging.parent().map(std::fs::remove_dir);
     }

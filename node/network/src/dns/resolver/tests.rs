@@ -120,7 +120,7 @@ fn services_have_addresses() {
         query("web.other.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
     );
-    // External names with a search domain appended.
+    // A resolver first tries an external name with each search domain appended. Those names do not exist.
     assert_eq!(
         query("example.org.shop.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
@@ -210,8 +210,8 @@ fn ipv6_reverse_lookup() {
         "NoError | PTR db-0.db.shop.svc.cluster.local."
     );
     assert_eq!(reverse("2001:db8::1"), "elsewhere");
-    let cut = query_in(&snapshot, "3.4.d.f.ip6.arpa.", RecordType::PTR);
-    assert_eq!(cut, "elsewhere");
+    let partial = query_in(&snapshot, "3.4.d.f.ip6.arpa.", RecordType::PTR);
+    assert_eq!(partial, "elsewhere");
 }
 
 #[test]

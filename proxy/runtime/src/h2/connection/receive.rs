@@ -43,8 +43,8 @@ impl Connection {
                 "the first frame is not SETTINGS",
             ));
         }
-        if let Some(reading) = &self.partial_headers
-            && (head.kind != kind::CONTINUATION || head.stream != reading.stream)
+        if let Some(partial) = &self.partial_headers
+            && (head.kind != kind::CONTINUATION || head.stream != partial.stream)
         {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
@@ -103,7 +103,8 @@ impl Connection {
         match self.role {
             Role::Server => stream_id.is_multiple_of(2) || stream_id > self.last_peer_stream,
             Role::Client => {
-                stream_id.is_multiple_of(2) || self.next.is_some_and(|next| stream_id >= next)
+                stream_id.is_multiple_of(2)
+                    || self.next_stream_id.is_some_and(|next| stream_id >= next)
             }
         }
     }
@@ -130,7 +131,7 @@ impl Connection {
         else {
             return self.closed_stream_frame(stream_id);
         };
-        if stream.received || !stream.headed {
+        if stream.received || !stream.head_received {
             let reason = if stream.received {
                 Reason::STREAM_CLOSED
             } else {
@@ -147,8 +148,8 @@ impl Connection {
             };
             return Err(FrameError::Stream(stream_id, reason));
         }
-        let kept = if stream.discards { 0 } else { data.len() };
-        if kept > 0 {
+        let queued = if stream.discards_data { 0 } else { data.len() };
+        if queued > 0 {
             // Copy the data, so that a queued chunk does not keep the whole read buffer alive.
             stream.queue(Bytes::copy_from_slice(data));
         }
@@ -156,9 +157,9 @@ impl Connection {
             stream.received = true;
         }
         stream.wake();
-        if bytes > kept && !stream.discards {
+        if bytes > queued && !stream.discards_data {
             // Padding is never read, so it counts as consumed at once.
-            self.consumed(stream_id, bytes - kept);
+            self.consumed(stream_id, bytes - queued);
         }
         Ok(())
     }
@@ -213,26 +214,26 @@ impl Connection {
     }
 
     fn continuation(&mut self, head: &Head, payload: &[u8]) -> Result<(), FrameError> {
-        let Some(mut reading) = self.partial_headers.take() else {
+        let Some(mut partial) = self.partial_headers.take() else {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
                 "CONTINUATION without preceding HEADERS",
             ));
         };
-        reading.continuations += 1;
+        partial.continuations += 1;
         let limit = self.options.limits.bytes + BLOCK_OVERHEAD_BYTES;
-        if reading.continuations > MAX_CONTINUATIONS || reading.bytes.len() + payload.len() > limit
+        if partial.continuations > MAX_CONTINUATIONS || partial.bytes.len() + payload.len() > limit
         {
             return Err(connection_error(
                 Reason::ENHANCE_YOUR_CALM,
                 "header block is too large",
             ));
         }
-        reading.bytes.extend_from_slice(payload);
+        partial.bytes.extend_from_slice(payload);
         if head.has(flag::END_HEADERS) {
-            return self.block(reading.stream, reading.end_stream, &reading.bytes);
+            return self.block(partial.stream, partial.end_stream, &partial.bytes);
         }
-        self.partial_headers = Some(reading);
+        self.partial_headers = Some(partial);
         Ok(())
     }
 
@@ -258,7 +259,7 @@ impl Connection {
             return Err(FrameError::Stream(stream_id, Reason::STREAM_CLOSED));
         }
         let malformed = |_| FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR);
-        if stream.headed {
+        if stream.head_received {
             let trailers = block.trailers().map_err(malformed)?;
             if !end_stream || !stream.check_length(0, true) {
                 return Err(FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR));
@@ -357,7 +358,9 @@ impl Connection {
         if stream.lost.is_some() {
             return Ok(());
         }
-        let early = !stream.sent && !stream.answered && stream.began.elapsed() < EARLY_RESET_WINDOW;
+        let early = !stream.sent
+            && !stream.response_started
+            && stream.opened_at.elapsed() < EARLY_RESET_WINDOW;
         let was_open = std::mem::take(&mut stream.counted);
         stream.abort(if reason == Reason::REFUSED_STREAM {
             Lost::Refused

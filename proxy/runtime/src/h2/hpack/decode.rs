@@ -8,7 +8,8 @@ use super::{Entry, Field, Name, STATIC_ENTRIES, huffman};
 
 /// Maximum number of continuation octets in an integer. No valid length or index needs more.
 const MAX_INTEGER_OCTETS: usize = 5;
-/// Limits of the literal cache: the number of literals per block and their encoded size. A date takes 24 octets.
+/// Limits of the literal cache: the number of cached literals per block, and the encoded size of each. For scale, an
+/// encoded `date` header takes 24 octets.
 const MAX_CACHED_LITERALS: usize = 8;
 const MAX_CACHED_LITERAL_BYTES: usize = 64;
 
@@ -142,15 +143,15 @@ impl Decoder {
         }
     }
 
-    /// Decodes a complete block, calling `take` with each field and its size (name, value and overhead). Memory use is
-    /// bounded by the block and the table, regardless of the decoded size.
+    /// Decodes a complete block, calling the callback with each field and its size (name, value and overhead). Memory
+    /// use is bounded by the block and the table, regardless of the decoded size.
     ///
     /// # Errors
     /// Fails if the block is invalid, which leaves the dynamic tables out of sync.
     pub fn decode(
         &mut self,
         block: &[u8],
-        mut take: impl FnMut(Field, usize),
+        mut on_field: impl FnMut(Field, usize),
     ) -> Result<(), DecodeError> {
         let mut block = block;
         let mut fields = false;
@@ -159,10 +160,10 @@ impl Decoder {
             if first & 0x80 != 0 {
                 let index = integer(&mut block, 7)?;
                 let entry = self.entry(index)?;
-                take(entry.field.clone(), entry.bytes());
+                on_field(entry.field.clone(), entry.bytes());
             } else if first & 0x40 != 0 {
                 let entry = self.cached_literal(&mut block, 6, &mut literals)?;
-                take(entry.field.clone(), entry.bytes());
+                on_field(entry.field.clone(), entry.bytes());
                 self.insert(entry);
             } else if first & 0x20 != 0 {
                 let bytes = integer(&mut block, 5)?;
@@ -172,18 +173,18 @@ impl Decoder {
                 self.resize(bytes);
                 continue;
             } else {
-                let never = first & 0x10 != 0;
-                let mut entry = if never {
+                let never_indexed = first & 0x10 != 0;
+                let mut entry = if never_indexed {
                     self.literal(&mut block, 4)?
                 } else {
                     self.cached_literal(&mut block, 4, &mut literals)?
                 };
                 // An intermediary must also forward a never-indexed field as never-indexed (RFC 7541 §6.2.3).
-                if never && let Field::Header(_, value) = &mut entry.field {
+                if never_indexed && let Field::Header(_, value) = &mut entry.field {
                     value.set_sensitive(true);
                 }
                 let bytes = entry.bytes();
-                take(entry.field, bytes);
+                on_field(entry.field, bytes);
             }
             fields = true;
         }
@@ -296,14 +297,20 @@ mod tests {
             header(":path", "/"),
             header(":authority", "www.example.com"),
         ];
-        assert_eq!(fields(&mut decoder, &first).expect("block"), common);
+        assert_eq!(
+            fields(&mut decoder, &first).expect("the block should decode"),
+            common
+        );
         assert_eq!(decoder.bytes, 57);
         let second = [
             0x82, 0x86, 0x84, 0xbe, 0x58, 0x86, 0xa8, 0xeb, 0x10, 0x64, 0x9c, 0xbf,
         ];
         let mut expected = common.to_vec();
         expected.push(header("cache-control", "no-cache"));
-        assert_eq!(fields(&mut decoder, &second).expect("block"), expected);
+        assert_eq!(
+            fields(&mut decoder, &second).expect("the block should decode"),
+            expected
+        );
         assert_eq!(decoder.bytes, 110);
         let third = [
             0x82, 0x87, 0x85, 0xbf, 0x40, 0x88, 0x25, 0xa8, 0x49, 0xe9, 0x5b, 0xa9, 0x7d, 0x7f,
@@ -316,7 +323,10 @@ mod tests {
             header(":authority", "www.example.com"),
             header("custom-key", "custom-value"),
         ];
-        assert_eq!(fields(&mut decoder, &third).expect("block"), expected);
+        assert_eq!(
+            fields(&mut decoder, &third).expect("the block should decode"),
+            expected
+        );
         assert_eq!(decoder.bytes, 164);
     }
 
@@ -326,20 +336,20 @@ mod tests {
         let literal = |name: &str, value: &str| {
             let mut block = vec![0x40];
             for text in [name, value] {
-                block.push(u8::try_from(text.len()).expect("short"));
+                block.push(u8::try_from(text.len()).expect("the length should fit in a byte"));
                 block.extend_from_slice(text.as_bytes());
             }
             block
         };
         for _ in 0..2 {
-            fields(&mut decoder, &literal("a", "b")).expect("block");
+            fields(&mut decoder, &literal("a", "b")).expect("the block should decode");
         }
         assert_eq!(decoder.bytes, 68);
         // Shrink the table to the size of one entry.
-        fields(&mut decoder, &[0x20 | 31, 3]).expect("block");
+        fields(&mut decoder, &[0x20 | 31, 3]).expect("the block should decode");
         assert_eq!((decoder.bytes, decoder.table.len()), (34, 1));
         // An entry larger than the table empties it.
-        fields(&mut decoder, &literal("a", "bc")).expect("block");
+        fields(&mut decoder, &literal("a", "bc")).expect("the block should decode");
         assert_eq!((decoder.bytes, decoder.table.len()), (0, 0));
         assert_eq!(fields(&mut decoder, &[0x80 | 62]), Err(DecodeError::Index));
     }
@@ -373,16 +383,17 @@ mod tests {
     fn malformed_fields_keep_tables_in_sync() {
         let mut decoder = Decoder::new(4096);
         let mut block = vec![0x40, 1, b'X', 1, b'y', 0x40, 1, b'a', 2, b'b', b' '];
-        let seen = fields(&mut decoder, &block).expect("block");
+        let decoded = fields(&mut decoder, &block).expect("the block should decode");
         assert!(
-            seen.iter()
+            decoded
+                .iter()
                 .all(|field| matches!(field, Field::Malformed(_)))
         );
         assert_eq!(decoder.bytes, 34 + 35);
         // Reuse the second entry's name with a valid value.
         block = vec![0x40 | 62, 1, b'v'];
         assert_eq!(
-            fields(&mut decoder, &block).expect("block"),
+            fields(&mut decoder, &block).expect("the block should decode"),
             [header("a", "v")]
         );
     }
@@ -390,8 +401,8 @@ mod tests {
     #[test]
     fn never_indexed_field_is_marked_sensitive() {
         let block = [0x10, 1, b'a', 1, b'b', 0x00, 1, b'a', 1, b'b'];
-        let seen = fields(&mut Decoder::new(4096), &block).expect("block");
-        let sensitive: Vec<bool> = seen
+        let decoded = fields(&mut Decoder::new(4096), &block).expect("the block should decode");
+        let sensitive: Vec<bool> = decoded
             .iter()
             .map(|field| matches!(field, Field::Header(_, value) if value.is_sensitive()))
             .collect();

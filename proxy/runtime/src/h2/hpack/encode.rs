@@ -186,8 +186,10 @@ impl Encoder {
         if bytes == self.max_bytes && self.resized.is_none() {
             return;
         }
-        let least = self.resized.map_or(bytes, |(least, _)| least.min(bytes));
-        self.resized = Some((least, bytes));
+        let smallest = self
+            .resized
+            .map_or(bytes, |(smallest, _)| smallest.min(bytes));
+        self.resized = Some((smallest, bytes));
         self.evict(bytes);
         self.max_bytes = bytes;
     }
@@ -205,9 +207,9 @@ impl Encoder {
     /// Starts a block and emits any pending table size update.
     pub fn begin(&mut self, out: &mut Vec<u8>) {
         self.fields = 0;
-        if let Some((least, last)) = self.resized.take() {
-            if least < last {
-                put_integer(out, 0x20, 5, least);
+        if let Some((smallest, last)) = self.resized.take() {
+            if smallest < last {
+                put_integer(out, 0x20, 5, smallest);
             }
             put_integer(out, 0x20, 5, last);
         }
@@ -366,7 +368,7 @@ mod tests {
         let mut out = Vec::new();
         encoder.begin(&mut out);
         encoder.status(&mut out, StatusCode::OK);
-        let value = HeaderValue::from_str(value).expect("value");
+        let value = HeaderValue::from_str(value).expect("the header value should be valid");
         encoder.header(&mut out, &HeaderName::from_static("x-name"), &value);
         out
     }
@@ -386,16 +388,16 @@ mod tests {
         for bytes in [4096, 40, 100, 0, 4096] {
             encoder.set_max_table_size(bytes);
             for _ in 0..4 {
-                let mut seen = Vec::new();
+                let mut decoded = Vec::new();
                 let block = block(&mut encoder, "the same");
                 decoder
-                    .decode(&block, |field, _| seen.push(field))
-                    .expect("block");
+                    .decode(&block, |field, _| decoded.push(field))
+                    .expect("the block should decode");
                 let expected = Field::Header(
                     HeaderName::from_static("x-name"),
                     HeaderValue::from_static("the same"),
                 );
-                assert_eq!(seen, [Field::Status(StatusCode::OK), expected]);
+                assert_eq!(decoded, [Field::Status(StatusCode::OK), expected]);
                 assert!(encoder.bytes <= bytes);
             }
         }
@@ -423,7 +425,7 @@ mod tests {
                     sensitive.push(value.is_sensitive());
                 }
             })
-            .expect("block");
+            .expect("the block should decode");
         assert_eq!(sensitive, [true, false, true, false, true, false]);
     }
 }

@@ -191,24 +191,24 @@ mod tests {
             (b"no-cache", &[0xa8, 0xeb, 0x10, 0x64, 0x9c, 0xbf]),
             (b"302", &[0x64, 0x02]),
         ];
-        for (plain, coded) in cases {
+        for (plain, encoded) in cases {
             let mut out = Vec::new();
             encode(plain, &mut out);
-            assert_eq!(out, coded);
-            assert_eq!(encoded_bytes(plain), coded.len());
-            let mut back = Vec::new();
-            assert_eq!(decode(coded, &mut back), Some(()));
-            assert_eq!(back, plain);
+            assert_eq!(out, encoded);
+            assert_eq!(encoded_bytes(plain), encoded.len());
+            let mut decoded = Vec::new();
+            assert_eq!(decode(encoded, &mut decoded), Some(()));
+            assert_eq!(decoded, plain);
         }
     }
 
     #[test]
     fn all_bytes_round_trip() {
         let all: Vec<u8> = (0..=255).collect();
-        let (mut coded, mut back) = (Vec::new(), Vec::new());
-        encode(&all, &mut coded);
-        assert_eq!(decode(&coded, &mut back), Some(()));
-        assert_eq!(back, all);
+        let (mut encoded, mut decoded) = (Vec::new(), Vec::new());
+        encode(&all, &mut encoded);
+        assert_eq!(decode(&encoded, &mut decoded), Some(()));
+        assert_eq!(decoded, all);
     }
 
     #[test]

@@ -13,9 +13,9 @@ use crate::net::write_batch::on_a_loaded_worker;
 use crate::tunnel::join;
 
 #[derive(Clone, Default)]
-struct Counted(Rc<Cell<(u64, u64)>>);
+struct TestCounter(Rc<Cell<(u64, u64)>>);
 
-impl ByteCounter for Counted {
+impl ByteCounter for TestCounter {
     fn record(&mut self, forward: u64, backward: u64) {
         self.0.update(|(a, b)| (a + forward, b + backward));
     }
@@ -25,19 +25,24 @@ impl ByteCounter for Counted {
 struct TestTunnel {
     client: TcpStream,
     server: TcpStream,
-    counted: Counted,
+    counted: TestCounter,
     tunnel: JoinHandle<Outcome>,
 }
 
 async fn side() -> (Side, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let ours = TcpStream::connect(listener.local_addr().unwrap());
-    let (ours, (other, _)) = (ours.await.unwrap(), listener.accept().await.unwrap());
-    SockRef::from(&ours).set_send_buffer_size(8192).unwrap();
-    for socket in [&ours, &other] {
+    let proxy_socket = TcpStream::connect(listener.local_addr().unwrap());
+    let (proxy_socket, (other, _)) = (
+        proxy_socket.await.unwrap(),
+        listener.accept().await.unwrap(),
+    );
+    SockRef::from(&proxy_socket)
+        .set_send_buffer_size(8192)
+        .unwrap();
+    for socket in [&proxy_socket, &other] {
         socket.set_nodelay(true).unwrap();
     }
-    let (io, unsent) = (Box::new(Socket::new(ours)), Vec::new());
+    let (io, unsent) = (Box::new(Socket::new(proxy_socket)), Vec::new());
     (Side { io, unsent }, other)
 }
 
@@ -50,10 +55,10 @@ impl TestTunnel {
     /// Creates a tunnel and exchanges messages until it is lent to the relay.
     async fn lent(idle_timeout: Option<Duration>) -> TestTunnel {
         let ((first, client), (second, server)) = (side().await, side().await);
-        let counted = Counted::default();
+        let counted = TestCounter::default();
         let mut count = counted.clone();
         let tunnel = async move { join(first, second, idle_timeout, &mut count).await };
-        let mut joined = TestTunnel {
+        let mut fixture = TestTunnel {
             client,
             server,
             counted,
@@ -61,9 +66,9 @@ impl TestTunnel {
         };
         let before = lent();
         while lent() <= before {
-            joined.exchange().await;
+            fixture.exchange().await;
         }
-        joined
+        fixture
     }
 
     async fn exchange(&mut self) {
@@ -92,7 +97,7 @@ async fn transfer(
     let max_chunk = [100, 3000, MAX_MESSAGE_BYTES + 1, 100_000][rng.random_range(0..4)];
     let mut bytes = vec![0; max_chunk * rng.random_range(0..100)];
     rng.fill_bytes(&mut bytes);
-    let (late, mut arrived) = (rng.random_range(0..200), Vec::new());
+    let (late, mut received) = (rng.random_range(0..200), Vec::new());
     let writing = async {
         let mut rest = &bytes[..];
         while !rest.is_empty() {
@@ -106,10 +111,10 @@ async fn transfer(
         for _ in 0..late {
             tokio::task::yield_now().await;
         }
-        to.read_to_end(&mut arrived).await.unwrap();
+        to.read_to_end(&mut received).await.unwrap();
     };
     tokio::join!(writing, reading);
-    assert!(arrived == bytes, "seed {seed}");
+    assert!(received == bytes, "seed {seed}");
     bytes.len() as u64
 }
 
@@ -117,16 +122,16 @@ async fn transfer(
 fn bytes_arrive_in_order_and_are_counted() {
     on_a_loaded_worker(async {
         for seed in 0..200 {
-            let mut joined = TestTunnel::lent(None).await;
-            let before = joined.read();
-            let (client, server) = (joined.client.split(), joined.server.split());
+            let mut fixture = TestTunnel::lent(None).await;
+            let before = fixture.read();
+            let (client, server) = (fixture.client.split(), fixture.server.split());
             let (forward, backward) = tokio::join!(
                 transfer(client.1, server.0, 2 * seed),
                 transfer(server.1, client.0, 2 * seed + 1)
             );
-            assert_eq!(joined.tunnel.await.unwrap(), Outcome::Finished);
+            assert_eq!(fixture.tunnel.await.unwrap(), Outcome::Finished);
             assert_eq!(
-                joined.counted.0.get(),
+                fixture.counted.0.get(),
                 (before.0 + forward, before.1 + backward)
             );
             assert_eq!(lent(), 0);
@@ -141,15 +146,18 @@ fn handles_burst_beyond_event_and_buffer_limits() {
         for _ in 0..MAX_EVENTS / 2 + 5 {
             all.push(TestTunnel::lent(None).await);
         }
-        for (joined, number) in all.iter().zip(0..) {
-            assert_eq!(joined.client.try_write(&[number; 3000]).unwrap(), 3000);
-            assert_eq!(joined.server.try_write(&[!number; 3000]).unwrap(), 3000);
+        for (fixture, number) in all.iter().zip(0..) {
+            assert_eq!(fixture.client.try_write(&[number; 3000]).unwrap(), 3000);
+            assert_eq!(fixture.server.try_write(&[!number; 3000]).unwrap(), 3000);
         }
-        for (joined, number) in all.iter_mut().zip(0..) {
-            for (end, expected) in [(&mut joined.server, number), (&mut joined.client, !number)] {
-                let mut arrived = [0_u8; 3000];
-                end.read_exact(&mut arrived).await.unwrap();
-                assert!(arrived == [expected; 3000], "{number}");
+        for (fixture, number) in all.iter_mut().zip(0..) {
+            for (end, expected) in [
+                (&mut fixture.server, number),
+                (&mut fixture.client, !number),
+            ] {
+                let mut received = [0_u8; 3000];
+                end.read_exact(&mut received).await.unwrap();
+                assert!(received == [expected; 3000], "{number}");
             }
         }
     });
@@ -160,15 +168,17 @@ fn reset_is_attributed_to_its_side() {
     on_a_loaded_worker(async {
         let reset = io::ErrorKind::ConnectionReset;
         for expected in [Outcome::FirstFailed(reset), Outcome::SecondFailed(reset)] {
-            let joined = TestTunnel::lent(None).await;
-            let (gone, _stays) = match expected {
-                Outcome::FirstFailed(_) => (joined.client, joined.server),
-                _ => (joined.server, joined.client),
+            let fixture = TestTunnel::lent(None).await;
+            let (reset_socket, _open_socket) = match expected {
+                Outcome::FirstFailed(_) => (fixture.client, fixture.server),
+                _ => (fixture.server, fixture.client),
             };
-            let at_once = Some(Duration::ZERO);
-            SockRef::from(&gone).set_linger(at_once).unwrap();
-            drop(gone);
-            assert_eq!(joined.tunnel.await.unwrap(), expected);
+            let zero_linger = Some(Duration::ZERO);
+            SockRef::from(&reset_socket)
+                .set_linger(zero_linger)
+                .unwrap();
+            drop(reset_socket);
+            assert_eq!(fixture.tunnel.await.unwrap(), expected);
         }
     });
 }
@@ -176,14 +186,14 @@ fn reset_is_attributed_to_its_side() {
 #[test]
 fn dropped_tunnel_closes_sockets_and_reports_bytes() {
     on_a_loaded_worker(async {
-        let mut joined = TestTunnel::lent(None).await;
-        joined.exchange().await;
-        let read = joined.read();
-        assert_ne!(joined.counted.0.get(), read);
-        joined.tunnel.abort();
-        assert_eq!(joined.client.read(&mut [0]).await.unwrap(), 0);
-        assert_eq!(joined.server.read(&mut [0]).await.unwrap(), 0);
-        assert_eq!(joined.counted.0.get(), read);
+        let mut fixture = TestTunnel::lent(None).await;
+        fixture.exchange().await;
+        let read = fixture.read();
+        assert_ne!(fixture.counted.0.get(), read);
+        fixture.tunnel.abort();
+        assert_eq!(fixture.client.read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(fixture.server.read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(fixture.counted.0.get(), read);
         assert!(RELAY.with_borrow(Weak::upgrade).is_none());
     });
 }
@@ -192,12 +202,12 @@ fn dropped_tunnel_closes_sockets_and_reports_bytes() {
 fn idle_timeout_runs_from_last_message() {
     on_a_loaded_worker(async {
         let idle = 3 * CHECK_INTERVAL;
-        let mut joined = TestTunnel::lent(Some(idle)).await;
+        let mut fixture = TestTunnel::lent(Some(idle)).await;
         let before = Instant::now();
-        joined.exchange().await;
+        fixture.exchange().await;
         let after = Instant::now();
         tokio::time::pause();
-        assert_eq!(joined.tunnel.await.unwrap(), Outcome::Idle);
+        assert_eq!(fixture.tunnel.await.unwrap(), Outcome::Idle);
         assert!(before.elapsed() >= idle && after.elapsed() < idle + CHECK_INTERVAL / 2);
     });
 }

@@ -1,5 +1,5 @@
 //! Builds the AdmissionRequest for webhooks and policies, with the objects converted to the API version that their
-//! rules name.
+//! rules specify.
 
 use serde_json::{Value, json};
 use trireme_model::admission::{Constraints, Request};

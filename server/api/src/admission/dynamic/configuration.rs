@@ -84,7 +84,7 @@ fn policy<Rules>(object: &Value, rules: Rules) -> Arc<Policy<Rules>> {
     })
 }
 
-fn binding(of: &'static Kind, object: &Value) -> Entry {
+fn binding(policy_kind: &'static Kind, object: &Value) -> Entry {
     let spec = &object["spec"];
     let actions = spec["validationActions"].as_array().into_iter().flatten();
     let binding = Binding {
@@ -96,7 +96,7 @@ fn binding(of: &'static Kind, object: &Value) -> Entry {
             .collect(),
     };
     let policy = spec["policyName"].as_str().unwrap_or_default();
-    Entry::Binding(of, policy.to_owned(), Arc::new(binding))
+    Entry::Binding(policy_kind, policy.to_owned(), Arc::new(binding))
 }
 
 impl Entry {
@@ -153,10 +153,10 @@ impl Table {
             }
         }
         for entry in all() {
-            let Entry::Binding(of, policy, binding) = entry else {
+            let Entry::Binding(policy_kind, policy, binding) = entry else {
                 continue;
             };
-            match **of == *MUTATING_ADMISSION_POLICY {
+            match **policy_kind == *MUTATING_ADMISSION_POLICY {
                 true => bind(&mut table.mutating_policies, policy, binding),
                 false => bind(&mut table.validating_policies, policy, binding),
             }
@@ -235,7 +235,7 @@ impl DynamicConfig {
     /// Waits until the table reflects the configuration written at `revision`.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut published = self.published.clone();
-        let synced = published.wait_for(|(_, reached)| *reached >= revision);
+        let synced = published.wait_for(|(_, table_revision)| *table_revision >= revision);
         if tokio::time::timeout(SYNC_TIMEOUT, synced).await.is_err() {
             tracing::warn!(
                 revision,

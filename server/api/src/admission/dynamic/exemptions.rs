@@ -18,7 +18,8 @@ use crate::admission::review::{Operation, Review};
 /// Webhook timeout for essential writes by system components. A node is considered lost after ten seconds without a
 /// heartbeat.
 const ESSENTIAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Webhook timeout for other writes by system components. Shorter than the timeout of their client.
+/// Webhook timeout for other writes by system components. It is shorter than the request timeout of the components' API
+/// client.
 const SYSTEM_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A webhook is considered hung if a call to it fails after at least this long.
 pub(super) const HANG_THRESHOLD: Duration = Duration::from_secs(1);
@@ -90,7 +91,7 @@ pub(super) fn creates_webhook_pod(review: &Review<'_>, client: &Value) -> bool {
     // A Service without a selector has manually managed endpoints, so no pod is known to back it.
     selector
         .as_object()
-        .is_some_and(|wanted| !wanted.is_empty())
+        .is_some_and(|selector_labels| !selector_labels.is_empty())
         && LabelSelector::from_json(&serde_json::json!({ "matchLabels": selector }))
             .is_ok_and(|selector| selector.matches(&labels))
 }

@@ -28,15 +28,15 @@ pub(super) async fn resolve(
         format!("paramKind kind `&ParamKind{{APIVersion:{version},Kind:{name},}}` not known")
     })?;
     let namespace = match (kind.is_namespaced(), text(reference, "namespace")) {
-        (true, given) if !given.is_empty() => given,
+        (true, specified) if !specified.is_empty() => specified,
         (true, _) if *review.kind() == *NAMESPACE => review.name().to_owned(),
         (true, _) => review.namespace().to_owned(),
-        (false, given) if !given.is_empty() => {
+        (false, specified) if !specified.is_empty() => {
             let message =
                 "paramRef.namespace must not be provided for a cluster-scoped `paramKind`";
             return Err(message.to_owned());
         }
-        (false, given) => given,
+        (false, specified) => specified,
     };
     if kind.is_namespaced() && namespace.is_empty() {
         let message = "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources";

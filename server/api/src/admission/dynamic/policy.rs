@@ -85,14 +85,14 @@ async fn plan_evaluations<'a, Rules>(
 }
 
 fn misconfigured(binding: Option<&Binding>, error: &str) -> Denial {
-    let what = if binding.is_some() {
+    let object_type = if binding.is_some() {
         "binding"
     } else {
         "policy"
     };
     Denial {
         binding: binding.map(|binding| binding.name.clone()),
-        message: format!("failed to configure {what}: {error}"),
+        message: format!("failed to configure {object_type}: {error}"),
         reason: "Invalid".to_owned(),
     }
 }
@@ -147,10 +147,10 @@ pub(super) async fn mutate(
             .matches(data)
         {
             Match::Yes if subject.has_own_type => {
-                let what = (subject.kind.plural(), review.subresource());
+                let object_type = (subject.kind.plural(), review.subresource());
                 Err(format!(
                     "admission policies cannot mutate {}/{}",
-                    what.0, what.1
+                    object_type.0, object_type.1
                 ))
             }
             Match::Yes => policy
@@ -180,7 +180,7 @@ pub(super) async fn mutate(
     let Some(first) = denials.first().filter(|_| enforced) else {
         return Ok(matched);
     };
-    let named = |denial: &Denial| {
+    let format_denial = |denial: &Denial| {
         let (policy, why) = (&policy.name, &denial.message);
         match &denial.binding {
             Some(binding) => {
@@ -190,9 +190,11 @@ pub(super) async fn mutate(
         }
     };
     let mut status = Status::forbidden(&review.write.target.kind, display_name(review), "");
-    status.message = named(first);
+    status.message = format_denial(first);
     status.reason.clone_from(&first.reason);
-    let causes = denials.iter().map(|it| json!({"message": named(it)}));
+    let causes = denials
+        .iter()
+        .map(|it| json!({"message": format_denial(it)}));
     if let Some(details) = &mut status.details {
         details["causes"] = causes.collect();
     }

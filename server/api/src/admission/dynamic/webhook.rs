@@ -49,7 +49,7 @@ struct Health {
 
 /// A webhook's parsed response.
 pub(super) struct WebhookResponse {
-    pub remarks: Feedback,
+    pub feedback: Feedback,
     /// The patched object, `None` if there was no patch, or the rejection.
     pub verdict: Result<Option<Value>, Status>,
 }
@@ -58,7 +58,7 @@ impl Webhook {
     pub fn read(webhook: &Value) -> Webhook {
         let text = |field: &str| webhook[field].as_str().unwrap_or_default();
         let versions = webhook["admissionReviewVersions"].as_array();
-        let known = versions
+        let supported = versions
             .into_iter()
             .flatten()
             .find_map(|version| match version.as_str() {
@@ -76,13 +76,13 @@ impl Webhook {
             fail_closed: fails_closed(webhook),
             supports_dry_run: ["None", "NoneOnDryRun"].contains(&text("sideEffects")),
             timeout: Duration::from_secs(seconds.unwrap_or(DEFAULT_TIMEOUT_SECONDS)),
-            version: known.unwrap_or("v1"),
+            version: supported.unwrap_or("v1"),
             health: Mutex::default(),
         }
     }
 
     /// Calls the webhook if it matches the request. `mutating` is true if it may patch the object. A patched object has
-    /// the API version of the returned [`AdmissionInput`].
+    /// the API version of the returned [`AdmissionSubject`].
     pub async fn invoke(
         &self,
         review: &Review<'_>,
@@ -225,7 +225,7 @@ impl Webhook {
             .as_object()
             .into_iter()
             .flatten();
-        let remarks = Feedback {
+        let feedback = Feedback {
             warnings: warnings
                 .filter_map(|warning| warning.as_str().map(str::to_owned))
                 .collect(),
@@ -240,7 +240,7 @@ impl Webhook {
             true => self.patched(&subject.object, &response["patch"]),
             false => Err(rejection_status(&self.name, &response["status"])),
         };
-        WebhookResponse { remarks, verdict }
+        WebhookResponse { feedback, verdict }
     }
 
     fn patched(&self, object: &Value, operations: &Value) -> Result<Option<Value>, Status> {
@@ -295,9 +295,9 @@ fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Resul
     if !response.is_object() {
         return Err("webhook response was absent".to_owned());
     }
-    let given = response["uid"].as_str().unwrap_or_default();
-    if strict && given != uid {
-        return Err(format!("expected response.uid={uid:?}, got {given:?}"));
+    let actual = response["uid"].as_str().unwrap_or_default();
+    if strict && actual != uid {
+        return Err(format!("expected response.uid={uid:?}, got {actual:?}"));
     }
     let encoded = response["patch"].as_str().unwrap_or_default().to_owned();
     let patch_type = response["patchType"].as_str();
@@ -311,14 +311,14 @@ fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Resul
     }
     let patch_type = match (encoded.is_empty(), patch_type) {
         (false, None) if strict => {
-            let why = "webhook returned response.patch but not response.patchType";
-            return Err(why.to_owned());
+            let message = "webhook returned response.patch but not response.patchType";
+            return Err(message.to_owned());
         }
         (true, Some(_)) if strict => {
-            let why = "webhook returned response.patchType but not response.patch";
-            return Err(why.to_owned());
+            let message = "webhook returned response.patchType but not response.patch";
+            return Err(message.to_owned());
         }
-        (_, given) => given.unwrap_or("JSONPatch"),
+        (_, actual) => actual.unwrap_or("JSONPatch"),
     };
     if patch_type != "JSONPatch" {
         return Err(format!(

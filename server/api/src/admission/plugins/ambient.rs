@@ -33,7 +33,7 @@ const WAYPOINT_LABELS: [&str; 4] = [
 ];
 /// Ports on which the node proxy listens in the pod's network namespace.
 const PROXY_PORTS: [u64; 6] = [15000, 15001, 15006, 15020, 15021, 15090];
-/// DestinationRule TLS fields that name a file.
+/// DestinationRule TLS fields that contain a file path.
 const FILE_FIELDS: [&str; 4] = ["caCertificates", "caCrl", "clientCertificate", "privateKey"];
 /// Names of the system CA bundle, the only file available to the node proxy.
 const SYSTEM_CA_PATHS: [&str; 2] = ["system", "/etc/ssl/certs/ca-certificates.crt"];
@@ -123,8 +123,8 @@ fn is_unchanged(one: &Value, other: &Value) -> bool {
     same("labels") && same("annotations") && one["spec"] == other["spec"]
 }
 
-/// Returns a namespace's labels. Returns none if the stored object does not contain "istio", which avoids parsing most
-/// namespaces.
+/// Returns a namespace's labels, or an empty map if the stored object does not contain "istio". That check avoids
+/// parsing most namespaces.
 fn labels_of(store: &Store, namespace: &str) -> Result<Labels, Status> {
     let stored = store.read_cached(&NAMESPACE.key("", namespace))?;
     match stored.filter(|it| std::str::from_utf8(&it.raw).is_ok_and(|text| text.contains("istio")))
@@ -262,7 +262,7 @@ fn existing_pod_warnings(store: &Store, namespace: &str) -> Result<Vec<String>, 
     Ok(found)
 }
 
-/// Collects the paths of all fields under `value` that name a file on the proxy's filesystem.
+/// Collects the paths of all fields under `value` that refer to a file on the proxy's filesystem.
 fn collect_file_fields(path: &str, value: &Value, warnings: &mut Vec<String>) {
     for (name, inner) in value.as_object().into_iter().flatten() {
         let file = inner

@@ -90,8 +90,9 @@ fn set_condition_times(request: &mut Value, old: &Value, now: &str) {
                 previous["type"] == condition["type"] && previous["status"] == condition["status"]
             };
             let previous = conditions(old).iter().find(same);
-            let since = previous.and_then(|previous| previous["lastTransitionTime"].as_str());
-            condition["lastTransitionTime"] = since.unwrap_or(now).into();
+            let transition_time =
+                previous.and_then(|previous| previous["lastTransitionTime"].as_str());
+            condition["lastTransitionTime"] = transition_time.unwrap_or(now).into();
         }
     }
 }

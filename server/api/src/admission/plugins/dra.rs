@@ -1,9 +1,9 @@
 //! Dynamic Resource Allocation (DRA) admission: authorizes admin access, timestamps device taints, and prevents double
 //! allocation of a device.
 //!
-//! A scheduler works from a cache that may miss an allocation just written by another scheduler or by its predecessor.
-//! Each pool therefore maps to a ledger entry that lists the claims holding its devices, and an allocation is committed
-//! in the same transaction as that entry.
+//! A scheduler works from a cache that may miss an allocation just written by another scheduler or by the previous
+//! leader. Each device pool therefore maps to a ledger entry that lists the claims holding its devices, and an
+//! allocation is committed in the same transaction as that entry.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +19,8 @@ use crate::admission::review::Review;
 use crate::request::clock;
 
 const LEDGER_PREFIX: &str = "/registry/ranges/devicepools/";
-/// Number of ledger entries into which pools are hashed. Entries are never deleted, and each covers only a few pools
-/// even in the largest cluster, regardless of pool churn.
+/// Number of ledger entries into which device pools are hashed. Entries are never deleted, so a fixed number bounds the
+/// storage regardless of pool churn. Even in the largest cluster, each entry covers only a few pools.
 const LEDGER_SHARDS: u16 = 1024;
 
 pub(super) struct DeviceAllocation;

@@ -1,14 +1,16 @@
-//! Host ownership: records when an object claimed each host, and validates the cluster's settings.
+//! Host ownership: records the revision at which an Ingress or Istio resource claimed each hostname, and validates the
+//! host ownership settings.
 //!
-//! Nothing is rejected for claiming another namespace's host. Configuration generation (`trireme-mesh`) enforces
-//! ownership, which also covers concurrent writes and objects that exist already.
+//! Admission does not reject a claim for a host that another namespace owns. The proxy configuration generator
+//! (`trireme-mesh`) enforces ownership, which also covers concurrent writes and existing objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use trireme_model::ingress::classes::{Assignment, FORMER_CLASSES_ANNOTATION, former_classes};
 use trireme_model::istio::host_ownership::{
     CLAIMING_KINDS, CLAIMS_ANNOTATION, Claim, ENFORCE, MAX_CLAIMS, MODE_ANNOTATION,
-    OWNERS_ANNOTATION, REPORT, Record, SETTINGS_NAMESPACE, claims, ingress_class, owners, recorded,
+    OWNERS_ANNOTATION, REPORT, Record, SETTINGS_NAMESPACE, claims, ingress_class, owners,
+    recorded_claims,
 };
 use trireme_model::kinds::{INGRESS, NAMESPACE};
 use trireme_model::status::{FieldError, Status};
@@ -20,7 +22,7 @@ use crate::admission::diff::equal_ignoring_version;
 use crate::admission::review::{Operation, Review};
 use crate::storage::store::Stored;
 
-/// Maintains [`CLAIMS_ANNOTATION`]. Whatever the request has in it is discarded.
+/// Maintains [`CLAIMS_ANNOTATION`]. Any value that the client sets for this annotation is discarded.
 pub(super) struct HostClaims;
 
 impl BuiltinPlugin for HostClaims {
@@ -41,7 +43,7 @@ impl BuiltinPlugin for HostClaims {
             return Ok(());
         }
         let mut known: BTreeMap<Claim, Option<u64>> = old
-            .map(|old| recorded(stored, meta::resource_version(old)))
+            .map(|old| recorded_claims(stored, meta::resource_version(old)))
             .into_iter()
             .flatten()
             .map(|(claim, revision)| (claim, Some(revision)))
@@ -50,15 +52,15 @@ impl BuiltinPlugin for HostClaims {
         if old.is_none_or(|old| {
             old["spec"] != new["spec"] || ingress_class(old) != ingress_class(new)
         }) {
-            let wanted = claims(review.kind(), new).ok_or_else(|| {
+            let desired = claims(review.kind(), new).ok_or_else(|| {
                 let message =
                     format!("it has more than {MAX_CLAIMS} host and gateway combinations; split it into several objects");
                 Status::forbidden(review.kind(), review.name(), &message)
             })?;
             let before = old.and_then(|it| claims(review.kind(), it));
-            let added = &wanted - &before.unwrap_or_default();
-            let inherited = inherited(review, &added)?;
-            known.retain(|claim, _| wanted.contains(claim));
+            let added = &desired - &before.unwrap_or_default();
+            let inherited = inherited_revisions(review, &added)?;
+            known.retain(|claim, _| desired.contains(claim));
             for claim in added {
                 let revision = inherited.get(&claim).copied();
                 if revision.is_some() || old.is_some() {
@@ -70,11 +72,11 @@ impl BuiltinPlugin for HostClaims {
         let records: Vec<Record> = records
             .map(|(claim, revision)| Record { claim, revision })
             .collect();
-        let written = serde_json::to_string(&records)
+        let encoded = serde_json::to_string(&records)
             .map_err(|error| Status::internal(format!("failed to encode host claims: {error}")))?;
         set_claims(
             &mut review.object,
-            (!records.is_empty()).then_some(&written),
+            (!records.is_empty()).then_some(&encoded),
         );
         Ok(())
     }
@@ -92,31 +94,36 @@ fn set_claims(object: &mut Value, value: Option<&str>) {
     }
 }
 
-/// Returns the revisions at which the namespace first made these claims, so that it can replace an object without losing
-/// its hosts. Only a claim that has the same effect counts, or one of an Ingress that the built-in gateway serves:
-/// otherwise a claim that was never in effect could be used to take a host later.
-fn inherited(review: &Review<'_>, added: &BTreeSet<Claim>) -> Result<BTreeMap<Claim, u64>, Status> {
+/// Returns the revisions at which other objects in the namespace first made the `added` claims, so that the namespace
+/// can replace an object without losing its hosts.
+///
+/// An earlier claim counts only if it has the same effect, or belongs to an Ingress that the built-in gateway serves.
+/// Otherwise, a claim that was never in effect could be used to take over a host later.
+fn inherited_revisions(
+    review: &Review<'_>,
+    added: &BTreeSet<Claim>,
+) -> Result<BTreeMap<Claim, u64>, Status> {
     let mut found: BTreeMap<Claim, u64> = BTreeMap::new();
     if added.is_empty() {
         return Ok(found);
     }
     let store = &review.context().store;
     let classes = read_classes(store)?;
-    // By host, target and listener; `None` stands for any.
+    // Earliest claim revision by host, target and listener. `None` matches any target or listener.
     let mut earliest: BTreeMap<(String, Option<String>, Option<String>), u64> = BTreeMap::new();
     let kinds = BTreeSet::from([review.kind(), INGRESS]);
     for kind in kinds {
         for kv in store.read_prefix(&kind.prefix(Some(review.namespace())))?.0 {
             let object = Stored::new(&kv).decode_partial()?;
             let annotation = meta::annotation(&object, CLAIMS_ANNOTATION);
-            let revisions = recorded(annotation, &kv.mod_revision.to_string());
+            let revisions = recorded_claims(annotation, &kv.mod_revision.to_string());
             let is_served = kind == INGRESS && assignment(&classes, &object) == Assignment::BuiltIn;
             for claim in claims(kind, &object).unwrap_or_default() {
                 let revision = revisions.get(&claim).copied();
                 let revision = revision.unwrap_or(kv.create_revision);
                 let key = match is_served && claim.listener.is_empty() {
                     true if claim.host != "*" || kind == review.kind() => (claim.host, None, None),
-                    false if kind == review.kind() => same_effect(&claim),
+                    false if kind == review.kind() => effect_key(&claim),
                     _ => continue,
                 };
                 let known = earliest.entry(key).or_insert(revision);
@@ -125,20 +132,22 @@ fn inherited(review: &Review<'_>, added: &BTreeSet<Claim>) -> Result<BTreeMap<Cl
         }
     }
     for claim in added {
-        let keys = [(claim.host.clone(), None, None), same_effect(claim)];
+        let keys = [(claim.host.clone(), None, None), effect_key(claim)];
         let revision = keys.iter().filter_map(|key| earliest.get(key)).min();
         found.extend(revision.map(|it| (claim.clone(), *it)));
     }
     Ok(found)
 }
 
-/// A Gateway's exact host is claimed on all ports at once; the effect of a wildcard depends on port and protocol.
-fn same_effect(claim: &Claim) -> (String, Option<String>, Option<String>) {
+/// Returns a key that is equal for claims with the same effect. A Gateway claims an exact host on all ports at once,
+/// whereas the effect of a wildcard host depends on the port and protocol.
+fn effect_key(claim: &Claim) -> (String, Option<String>, Option<String>) {
     let listener = claim.host.starts_with('*').then(|| claim.listener.clone());
     (claim.host.clone(), Some(claim.target.clone()), listener)
 }
 
-/// Rejects settings on Namespace `kube-system` that the servers could not read.
+/// Validates the host ownership and IngressClass annotations on Namespace `kube-system`, so that servers can always
+/// parse them.
 pub(super) struct Settings;
 
 impl BuiltinPlugin for Settings {

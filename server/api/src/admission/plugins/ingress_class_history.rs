@@ -1,5 +1,6 @@
 //! Records the IngressClasses of other controllers when they are changed or deleted, so that the built-in gateway does
-//! not adopt their Ingresses. The record is committed in the same transaction: no server ever sees one without the other.
+//! not adopt their Ingresses. The record is committed in the same transaction as the IngressClass change, so no server
+//! sees one without the other.
 
 use trireme_model::ingress::CONTROLLER;
 use trireme_model::ingress::classes::{
@@ -16,7 +17,8 @@ use crate::admission::review::Review;
 use crate::request::clock;
 use crate::storage::store::{Store, Stored};
 
-/// An entry has at most 600 bytes, and all annotations of an object together at most 256 KiB.
+/// Maximum number of recorded former IngressClasses. An entry takes at most 600 bytes, and an object's annotations are
+/// limited to 256 KiB in total.
 const MAX_FORMER_CLASSES: usize = 256;
 
 pub(super) struct FormerIngressClasses;
@@ -59,7 +61,8 @@ impl BuiltinPlugin for FormerIngressClasses {
                     entry.default_until = Some(clock::now().as_second());
                 }
             }
-            // An administrator hands the class over to the built-in gateway.
+            // An administrator has recreated the class for the built-in gateway, which may therefore adopt its
+            // Ingresses.
             None if class_of(review.object()).controller == CONTROLLER => {
                 former.remove(review.name());
             }
@@ -75,10 +78,10 @@ impl BuiltinPlugin for FormerIngressClasses {
             );
             return Err(Status::forbidden(INGRESS_CLASS, review.name(), &message));
         }
-        let written = serde_json::to_string(&former).map_err(|error| {
+        let encoded = serde_json::to_string(&former).map_err(|error| {
             Status::internal(format!("failed to encode former IngressClasses: {error}"))
         })?;
-        meta::set_annotation(&mut settings, FORMER_CLASSES_ANNOTATION, &written);
+        meta::set_annotation(&mut settings, FORMER_CLASSES_ANNOTATION, &encoded);
         meta::clear_resource_version(&mut settings);
         let value = store.encode(&settings)?;
         review.require_revision(key.clone(), stored.mod_revision);

@@ -81,12 +81,18 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
     let options = Annotations::read(|name| meta::annotation(ingress, name));
     for (index, rule) in items(&spec["rules"]).enumerate() {
         for (number, http_path) in items(&rule["http"]["paths"]).enumerate() {
-            let at = format!("spec.rules[{index}].http.paths[{number}]");
+            let field_path = format!("spec.rules[{index}].http.paths[{number}]");
             let path = http_path["path"].as_str().unwrap_or_default();
             if let Err(error) = options.location(path, http_path["pathType"] == "Exact") {
-                found.push(format!("{at}.path: {path:?} matches no request: {error}"));
+                found.push(format!(
+                    "{field_path}.path: {path:?} matches no request: {error}"
+                ));
             }
-            lookup.check_backend(&format!("{at}.backend"), &http_path["backend"], &mut found)?;
+            lookup.check_backend(
+                &format!("{field_path}.backend"),
+                &http_path["backend"],
+                &mut found,
+            )?;
         }
     }
     for (index, tls) in items(&spec["tls"]).enumerate() {
@@ -119,31 +125,33 @@ impl Lookup<'_> {
     /// Adds a warning if requests to the backend would fail with 503.
     fn check_backend(
         &self,
-        at: &str,
+        field_path: &str,
         backend: &Value,
         found: &mut Vec<String>,
     ) -> Result<(), Status> {
         const OUTCOME: &str = "requests to this backend return 503";
         if !backend["resource"].is_null() {
             found.push(format!(
-                "{at}.resource: only Service backends are supported: {OUTCOME}"
+                "{field_path}.resource: only Service backends are supported: {OUTCOME}"
             ));
             return Ok(());
         }
         let (name, port) = (&backend["service"]["name"], &backend["service"]["port"]);
         let Some(service) = self.read(SERVICE, name.as_str().unwrap_or_default())? else {
-            found.push(format!("{at}.service: Service {name} not found: {OUTCOME}"));
+            found.push(format!(
+                "{field_path}.service: Service {name} not found: {OUTCOME}"
+            ));
             return Ok(());
         };
-        let (field, wanted) = match &port["name"] {
+        let (field, expected) = match &port["name"] {
             Value::Null => ("port", &port["number"]),
             name => ("name", name),
         };
         let is_external = service["spec"]["type"] == "ExternalName";
-        let has_port = items(&service["spec"]["ports"]).any(|it| it[field] == *wanted);
+        let has_port = items(&service["spec"]["ports"]).any(|it| it[field] == *expected);
         if !has_port && !is_external {
             found.push(format!(
-                "{at}.service: Service {name} has no port {wanted}: {OUTCOME}"
+                "{field_path}.service: Service {name} has no port {expected}: {OUTCOME}"
             ));
         }
         Ok(())

@@ -22,8 +22,8 @@ use crate::admission::{AdmissionContext, BuiltinPlugin};
 
 /// The reserved gateway name that selects all sidecars.
 const MESH: &str = "mesh";
-/// Maximum number of objects of one kind scanned per write, which takes a few milliseconds. Larger clusters get only
-/// the status conditions.
+/// Maximum number of objects of one kind scanned per write, which takes a few milliseconds. In larger clusters,
+/// problems are only reported in status conditions.
 const MAX_SCANNED_OBJECTS: usize = 2000;
 
 /// Emits the kind's validation warnings and, for Istio resources, warnings about their references.
@@ -129,13 +129,13 @@ fn check_duplicate_hosts(lookup: &Lookup<'_>, object: &VirtualService, found: &m
         let others = lookup.mentioning::<VirtualServiceSpec>(VIRTUAL_SERVICE, &host);
         for other in others {
             let (own, name) = (other.namespace(), other.name());
-            let itself = own == namespace && name == object.name();
+            let is_same_object = own == namespace && name == object.name();
             let claims = other
                 .spec
                 .hosts
                 .iter()
                 .any(|claimed| lookup.qualify(claimed, own) == host);
-            if !itself && applies_to_mesh(&other) && claims {
+            if !is_same_object && applies_to_mesh(&other) && claims {
                 found.push(format!(
                     "spec.hosts[{index}]: virtual service {own}/{name} defines the same host {host:?} for the \
                      mesh, and only the older one takes effect; merge them"
@@ -235,9 +235,9 @@ impl Lookup<'_> {
                 .spec
                 .hosts
                 .iter()
-                .any(|own| match own.strip_prefix('*') {
+                .any(|other| match other.strip_prefix('*') {
                     Some(suffix) => host.ends_with(suffix),
-                    None => own == host,
+                    None => other == host,
                 })
         })
     }
@@ -247,13 +247,13 @@ impl Lookup<'_> {
             return true;
         };
         all.iter().any(|rule| {
-            let own = self.qualify(&rule.spec.host, rule.namespace());
-            let covers = match own.strip_prefix('*') {
+            let other = self.qualify(&rule.spec.host, rule.namespace());
+            let covers = match other.strip_prefix('*') {
                 Some(suffix) => host.ends_with(suffix),
-                None => own == host,
+                None => other == host,
             };
-            let named = rule.spec.subsets.iter().any(|each| each.name == subset);
-            covers && named
+            let has_name = rule.spec.subsets.iter().any(|each| each.name == subset);
+            covers && has_name
         })
     }
 

@@ -44,7 +44,8 @@ impl BuiltinPlugin for Limits {
     }
 
     fn handles(&self, review: &Review<'_>) -> bool {
-        // Apart from pod resize, only PVCs can grow on update. Terminating PVCs are not checked.
+        // Besides new and resized pods, only PVC writes are checked, because only a PVC's request can grow on update.
+        // Terminating PVCs are skipped.
         let kind = review.kind();
         let grows = review.writes_main_resource() && *kind == *PERSISTENT_VOLUME_CLAIM;
         let is_terminating = meta::deletion_timestamp(review.object()).is_some();

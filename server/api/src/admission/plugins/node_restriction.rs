@@ -30,12 +30,12 @@ impl BuiltinPlugin for NodeRestriction {
         if *review.kind() == *NODE {
             let forbidden = forbidden_labels(&review.object, review.old);
             if !forbidden.is_empty() {
-                let what = match review.operation() {
+                let subject = match review.operation() {
                     Operation::Create => "set the following labels",
                     _ => "modify labels",
                 };
                 let message = format!(
-                    "node {node:?} is not allowed to {what}: {}",
+                    "node {node:?} is not allowed to {subject}: {}",
                     forbidden.join(", ")
                 );
                 return Err(Status::forbidden(review.kind(), node, &message));
@@ -103,41 +103,41 @@ impl BuiltinPlugin for NodeRestriction {
 
 /// Returns true if the only change is the removal of the node's local-path finalizer.
 fn only_removes_finalizer(new: &Value, old: &Value) -> bool {
-    let mut wanted = old.clone();
+    let mut expected = old.clone();
     let mut finalizers = meta::finalizers(old);
     finalizers.retain(|finalizer| finalizer != LOCAL_PATH);
-    meta::set_finalizers(&mut wanted, &finalizers);
+    meta::set_finalizers(&mut expected, &finalizers);
     // Normalize, so that an empty list equals an absent one.
     let mut new = new.clone();
     let finalizers = meta::finalizers(&new);
     meta::set_finalizers(&mut new, &finalizers);
-    Diff::between(&wanted, &new).is_empty()
+    Diff::between(&expected, &new).is_empty()
 }
 
 /// Returns true if only a PVC's capacity and resize status change.
 fn only_updates_resize_status(new: &Value, old: &Value) -> bool {
-    let mut wanted = old.clone();
+    let mut expected = old.clone();
     for field in ["capacity", "conditions", "allocatedResourceStatuses"] {
-        wanted["status"][field] = new["status"][field].clone();
+        expected["status"][field] = new["status"][field].clone();
     }
     // Normalize, so that an absent field equals null.
     let mut new = new.clone();
     for field in ["capacity", "conditions", "allocatedResourceStatuses"] {
-        new["status"][field] = wanted["status"][field].clone();
+        new["status"][field] = expected["status"][field].clone();
     }
-    Diff::between(&wanted, &new).is_empty()
+    Diff::between(&expected, &new).is_empty()
 }
 
 /// Returns the changed labels that a node may not set on itself.
 fn forbidden_labels(new: &Value, old: Option<&Value>) -> Vec<String> {
     let label = |node: &Value, key: &str| node["metadata"]["labels"][key].clone();
-    let of = |node: &Value| {
+    let labels_of = |node: &Value| {
         node["metadata"]["labels"]
             .as_object()
             .cloned()
             .unwrap_or_default()
     };
-    let (new_labels, old_labels) = (of(new), old.map(of).unwrap_or_default());
+    let (new_labels, old_labels) = (labels_of(new), old.map(labels_of).unwrap_or_default());
     let mut forbidden: Vec<String> = new_labels
         .keys()
         .chain(old_labels.keys())
@@ -175,8 +175,8 @@ fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
         ));
     }
     match mirror_pod::referenced_resource(pod) {
-        Some(what) => Err(format!(
-            "node {node:?} can not create pods that reference {what}"
+        Some(subject) => Err(format!(
+            "node {node:?} can not create pods that reference {subject}"
         )),
         None => Ok(()),
     }
@@ -185,8 +185,8 @@ fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
 /// Checks that a node creates only its own Node, Lease and CSINode. The authorizer cannot check this, because the name
 /// is in the request body.
 fn check_create(node: &str, kind: &Kind, name: &str) -> Result<(), String> {
-    let own = *kind == *NODE || *kind == *LEASE || *kind == *CSI_NODE;
-    if own && name != node {
+    let is_per_node_kind = *kind == *NODE || *kind == *LEASE || *kind == *CSI_NODE;
+    if is_per_node_kind && name != node {
         return Err(format!(
             "node {node:?} is not allowed to create {} {name:?}",
             kind.singular()

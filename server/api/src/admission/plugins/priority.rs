@@ -109,9 +109,9 @@ fn prioritize(pod: &mut Value, class: Option<&Value>) -> Result<(), Status> {
     let policy = class.and_then(|class| class["preemptionPolicy"].as_str());
     let policy = policy.unwrap_or("PreemptLowerPriority");
     let name = meta::name(pod).to_owned();
-    let reject = |given: String, computed: &dyn std::fmt::Display| {
+    let reject = |specified: String, computed: &dyn std::fmt::Display| {
         let message = format!(
-            "the {given} must not be provided in pod spec; priority admission controller computed {computed} from \
+            "the {specified} must not be provided in pod spec; priority admission controller computed {computed} from \
              the given PriorityClass name"
         );
         Err(Status::forbidden(POD, &name, &message))
@@ -119,14 +119,14 @@ fn prioritize(pod: &mut Value, class: Option<&Value>) -> Result<(), Status> {
     let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) else {
         return Ok(());
     };
-    let given = spec.get("priority").and_then(Value::as_i64);
-    if let Some(given) = given.filter(|given| *given != value) {
-        return reject(format!("integer value of priority ({given})"), &value);
+    let specified = spec.get("priority").and_then(Value::as_i64);
+    if let Some(specified) = specified.filter(|specified| *specified != value) {
+        return reject(format!("integer value of priority ({specified})"), &value);
     }
-    let given = spec.get("preemptionPolicy").and_then(Value::as_str);
-    if let Some(given) = given.filter(|given| *given != policy) {
+    let specified = spec.get("preemptionPolicy").and_then(Value::as_str);
+    if let Some(specified) = specified.filter(|specified| *specified != policy) {
         return reject(
-            format!("string value of PreemptionPolicy ({given})"),
+            format!("string value of PreemptionPolicy ({specified})"),
             &policy,
         );
     }
@@ -156,10 +156,10 @@ mod tests {
         let class = json!({"metadata": {"name": "gold"}, "value": 7, "preemptionPolicy": "Never"});
         let mut pod = json!({"spec": {}});
         prioritize(&mut pod, Some(&class)).unwrap();
-        let given = json!({"spec": {"priority": 7, "preemptionPolicy": "Never", "priorityClassName": "gold"}});
-        assert_eq!(pod, given);
+        let specified = json!({"spec": {"priority": 7, "preemptionPolicy": "Never", "priorityClassName": "gold"}});
+        assert_eq!(pod, specified);
         prioritize(&mut pod, Some(&class)).unwrap();
-        assert_eq!(pod, given);
+        assert_eq!(pod, specified);
         for wrong in [
             json!({"spec": {"priority": 8}}),
             json!({"spec": {"preemptionPolicy": "PreemptLowerPriority"}}),

@@ -113,10 +113,10 @@ fn check(
             }
         }
     };
-    let own = authorizer.policy().rules_of(identity, namespace);
+    let owned = authorizer.policy().rules_of(identity, namespace);
     let missing: Vec<String> = granted
         .iter()
-        .filter(|rule| !covered(&own, rule))
+        .filter(|rule| !covered(&owned, rule))
         .map(format_rule)
         .collect();
     if missing.is_empty() {
@@ -166,8 +166,8 @@ fn is_authorized(
     authorizer.decide(identity, &attributes).allowed
 }
 
-/// Returns true if every permission in `granted` is covered by one of the rules in `own`.
-pub(crate) fn covered(own: &[Rule], granted: &Rule) -> bool {
+/// Returns true if every permission in `granted` is covered by one of the rules in `owned`.
+pub(crate) fn covered(owned: &[Rule], granted: &Rule) -> bool {
     let any = [String::new()];
     let names: &[String] = if granted.resource_names.is_empty() {
         &any
@@ -178,13 +178,14 @@ pub(crate) fn covered(own: &[Rule], granted: &Rule) -> bool {
         let resources = granted.api_groups.iter().all(|group| {
             granted.resources.iter().all(|resource| {
                 names.iter().all(|name| {
-                    own.iter()
+                    owned
+                        .iter()
                         .any(|rule| covers(rule, verb, group, resource, name))
                 })
             })
         });
         let paths = granted.non_resource_urls.iter().all(|path| {
-            own.iter().any(|rule| {
+            owned.iter().any(|rule| {
                 has(&rule.verbs, verb)
                     && rule
                         .non_resource_urls
@@ -196,22 +197,22 @@ pub(crate) fn covered(own: &[Rule], granted: &Rule) -> bool {
     })
 }
 
-fn has(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|one| one == "*" || one == wanted)
+fn has(list: &[String], value: &str) -> bool {
+    list.iter().any(|one| one == "*" || one == value)
 }
 
 fn covers(rule: &Rule, verb: &str, group: &str, resource: &str, name: &str) -> bool {
-    let resource_covered = rule.resources.iter().any(|own| {
-        own == "*"
-            || own == resource
-            || own.strip_prefix("*/").is_some_and(|part| {
+    let resource_covered = rule.resources.iter().any(|owned| {
+        owned == "*"
+            || owned == resource
+            || owned.strip_prefix("*/").is_some_and(|part| {
                 resource
                     .split_once('/')
                     .is_some_and(|(_, requested)| requested == part)
             })
     });
     let name_covered =
-        rule.resource_names.is_empty() || rule.resource_names.iter().any(|own| own == name);
+        rule.resource_names.is_empty() || rule.resource_names.iter().any(|owned| owned == name);
     has(&rule.verbs, verb) && has(&rule.api_groups, group) && resource_covered && name_covered
 }
 
@@ -248,20 +249,20 @@ mod tests {
 
     #[test]
     fn grant_may_be_covered_by_several_rules() {
-        let own = [
+        let owned = [
             rule(&["get"], &[""], &["pods"], &[]),
             rule(&["list"], &[""], &["*"], &[]),
         ];
         assert!(covered(
-            &own,
+            &owned,
             &rule(&["get", "list"], &[""], &["pods"], &[])
         ));
         assert!(covered(
-            &own,
+            &owned,
             &rule(&["list"], &[""], &["secrets", "pods/log"], &[])
         ));
-        assert!(!covered(&own, &rule(&["get"], &[""], &["secrets"], &[])));
-        assert!(!covered(&own, &rule(&["*"], &[""], &["pods"], &[])));
+        assert!(!covered(&owned, &rule(&["get"], &[""], &["secrets"], &[])));
+        assert!(!covered(&owned, &rule(&["*"], &[""], &["pods"], &[])));
         let named = [rule(&["get"], &[""], &["secrets"], &["a"])];
         assert!(covered(
             &named,

@@ -82,7 +82,7 @@ fn apply_class(spec: &mut Value, class: &Value) -> Result<(), String> {
             let message = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
             return Err(message.to_owned());
         }
-        (given, overhead) if given == overhead => {}
+        (specified, overhead) if specified == overhead => {}
         _ => {
             let message =
                 "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
@@ -94,12 +94,12 @@ fn apply_class(spec: &mut Value, class: &Value) -> Result<(), String> {
         .as_object()
         .unwrap_or(&none)
     {
-        let given = spec["nodeSelector"][key].as_str();
+        let specified = spec["nodeSelector"][key].as_str();
         let value = value.as_str().unwrap_or_default();
-        if let Some(given) = given.filter(|given| *given != value) {
+        if let Some(specified) = specified.filter(|specified| *specified != value) {
             return Err(format!(
                 "pod rejected: conflict: runtimeClass.scheduling.nodeSelector[{key}] = {value}; \
-                 pod.spec.nodeSelector[{key}] = {given}"
+                 pod.spec.nodeSelector[{key}] = {specified}"
             ));
         }
         if spec["nodeSelector"].is_null() {
@@ -115,10 +115,10 @@ fn apply_class(spec: &mut Value, class: &Value) -> Result<(), String> {
         if spec["tolerations"].is_null() {
             spec["tolerations"] = json!([]);
         }
-        if let Some(own) = spec["tolerations"].as_array_mut()
-            && !own.contains(toleration)
+        if let Some(tolerations) = spec["tolerations"].as_array_mut()
+            && !tolerations.contains(toleration)
         {
-            own.push(toleration.clone());
+            tolerations.push(toleration.clone());
         }
     }
     Ok(())
@@ -133,11 +133,11 @@ mod tests {
         let class = json!({"handler": "runc", "overhead": {"podFixed": {"memory": "1Mi"}},
             "scheduling": {"nodeSelector": {"disk": "ssd"}, "tolerations": [{"operator": "Exists"}]}});
         let mut spec = json!({"runtimeClassName": "c"});
-        let wanted = json!({"runtimeClassName": "c", "overhead": {"memory": "1Mi"},
+        let expected = json!({"runtimeClassName": "c", "overhead": {"memory": "1Mi"},
             "nodeSelector": {"disk": "ssd"}, "tolerations": [{"operator": "Exists"}]});
         for _ in 0..2 {
             apply_class(&mut spec, &class).unwrap();
-            assert_eq!(spec, wanted);
+            assert_eq!(spec, expected);
         }
         for other in [
             json!({"overhead": {"memory": "2Mi"}}),

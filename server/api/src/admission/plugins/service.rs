@@ -99,12 +99,12 @@ impl BuiltinPlugin for ServiceAllocator {
         if *review.kind() == *SERVICE_CIDR {
             return cidr::admit_service_cidr(review);
         }
-        let held = review.old.map(keys).unwrap_or_default();
+        let old_keys = review.old.map(keys).unwrap_or_default();
         if review.writes_main_resource() {
-            allocate(review, &held)?;
+            allocate(review, &old_keys)?;
         }
-        let wanted = keys(&review.object);
-        for key in wanted.difference(&held) {
+        let new_keys = keys(&review.object);
+        for key in new_keys.difference(&old_keys) {
             if let Some(address) = key.strip_prefix(ADDRESSES).and_then(|it| it.parse().ok()) {
                 cidr::add_preconditions(review, address)?;
             }
@@ -113,7 +113,7 @@ impl BuiltinPlugin for ServiceAllocator {
                 None => review.reserve_key(key.clone()),
             }
         }
-        for key in held.difference(&wanted) {
+        for key in old_keys.difference(&new_keys) {
             release(key.clone(), &mut review.txn);
         }
         Ok(())
@@ -121,7 +121,7 @@ impl BuiltinPlugin for ServiceAllocator {
 }
 
 /// Allocates the ClusterIPs and node ports that the Service does not specify.
-fn allocate(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Status> {
+fn allocate(review: &mut Review<'_>, old_keys: &BTreeSet<String>) -> Result<(), Status> {
     let context = review.context();
     let new = &mut review.object;
     if let Some(old) = review.old {
@@ -140,9 +140,9 @@ fn allocate(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Stat
     }
     let mut rng = seeded_rng(new);
     let mut errors = Vec::new();
-    cluster_ips(context, held, new, &mut rng, &mut errors)?;
-    nodeports::node_ports(context, held, new, &mut rng, &mut errors)?;
-    nodeports::health_check_node_port(context, held, new, &mut rng, &mut errors)?;
+    cluster_ips(context, old_keys, new, &mut rng, &mut errors)?;
+    nodeports::node_ports(context, old_keys, new, &mut rng, &mut errors)?;
+    nodeports::health_check_node_port(context, old_keys, new, &mut rng, &mut errors)?;
     match errors.is_empty() {
         true => Ok(()),
         false => Err(Status::invalid(SERVICE, meta::name(new), errors)),
@@ -153,11 +153,11 @@ fn allocate(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Stat
 /// it from a stale cache and must pick again.
 fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Result<(), Status> {
     let store = &review.context().store;
-    let Some(taken) = store.read(key)? else {
+    let Some(allocation) = store.read(key)? else {
         review.reserve_key(key.to_owned());
         return Ok(());
     };
-    let owner = String::from_utf8_lossy(&taken.raw).into_owned();
+    let owner = String::from_utf8_lossy(&allocation.raw).into_owned();
     let holder = store.read_value(&owner)?;
     if holder.is_some_and(|service| keys(&service).contains(key)) {
         let (namespace, name) = SERVICE.parse_key(&owner).unwrap_or_default();
@@ -165,7 +165,7 @@ fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Re
         return Err(Status::conflict(SERVICE, review.name(), &message));
     }
     // The key is stale: a server from a release without address pools deleted the Service without releasing it.
-    review.require_revision(key.to_owned(), taken.mod_revision);
+    review.require_revision(key.to_owned(), allocation.mod_revision);
     review.txn.success.push(Operation::Put {
         key: key.to_owned().into(),
         value: review.write.target.key().into(),
@@ -188,12 +188,16 @@ fn release(key: String, txn: &mut Txn) {
 }
 
 fn service_type(service: &Value) -> &str {
-    let given = service
+    let requested = service
         .get("spec")
         .and_then(|spec| spec.get("type"))
         .and_then(Value::as_str)
         .unwrap_or("");
-    if given.is_empty() { "ClusterIP" } else { given }
+    if requested.is_empty() {
+        "ClusterIP"
+    } else {
+        requested
+    }
 }
 
 fn has_node_ports(service: &Value) -> bool {
@@ -300,7 +304,7 @@ fn port_key(port: i64) -> String {
 /// Allocates or validates a ClusterIP for each of the Service's IP families.
 fn cluster_ips(
     context: &AdmissionContext,
-    held: &BTreeSet<String>,
+    old_keys: &BTreeSet<String>,
     service: &mut Value,
     rng: &mut impl Rng,
     errors: &mut Vec<FieldError>,
@@ -312,17 +316,17 @@ fn cluster_ips(
         set_cluster_ips(service, vec!["None".to_owned()]);
         return Ok(());
     }
-    let offered = cidr::available_ranges(context)?;
+    let available = cidr::available_ranges(context)?;
     let mut addresses = spec_strings(service, "clusterIPs");
     for (index, family) in spec_strings(service, "ipFamilies").iter().enumerate() {
-        let of_family = offered.iter().filter(|it| it.range.family() == family);
-        let of_family: Vec<IpRange> = of_family.map(|it| it.range).collect();
-        let Some(given) = addresses.get(index) else {
+        let family_ranges = available.iter().filter(|it| it.range.family() == family);
+        let family_ranges: Vec<IpRange> = family_ranges.map(|it| it.range).collect();
+        let Some(requested) = addresses.get(index) else {
             // This server has no CIDR of this IP family yet, so leave the allocation to the other servers.
-            if of_family.is_empty() {
+            if family_ranges.is_empty() {
                 break;
             }
-            let Some(address) = cidr::pick(context, &of_family, rng)? else {
+            let Some(address) = cidr::pick(context, &family_ranges, rng)? else {
                 errors.push(FieldError::invalid(
                     "spec.clusterIPs",
                     json!([""]),
@@ -334,16 +338,16 @@ fn cluster_ips(
             continue;
         };
         // Validation reports malformed IPs.
-        let Ok(address) = given.parse::<IpAddr>() else {
+        let Ok(address) = requested.parse::<IpAddr>() else {
             return Ok(());
         };
-        if held.contains(&address_key(address)) {
+        if old_keys.contains(&address_key(address)) {
             continue;
         }
-        let problem = if !of_family.is_empty()
-            && !of_family.iter().any(|it| it.is_allocatable(address))
+        let problem = if !family_ranges.is_empty()
+            && !family_ranges.iter().any(|it| it.is_allocatable(address))
         {
-            let valid: Vec<String> = of_family.iter().map(IpRange::to_string).collect();
+            let valid: Vec<String> = family_ranges.iter().map(IpRange::to_string).collect();
             format!(
                 "the provided IP ({address}) is not in the valid range. The range of valid IPs is {}",
                 valid.join(", ")
@@ -373,13 +377,13 @@ fn set_cluster_ips(service: &mut Value, addresses: Vec<String>) {
     }
 }
 
-/// Returns the size of the band at the start of a range that is allocated last, to keep it free for Services with
-/// static values. The formula is the same as in Kubernetes.
-fn static_band_size(size: u32, share: u32, max: u32) -> u32 {
+/// Returns the size of the band at the start of a range from which dynamic allocation picks last, to keep it free for
+/// Services that request a specific IP or port. The formula is the same as in Kubernetes.
+fn static_band_size(size: u32, divisor: u32, max: u32) -> u32 {
     const MIN_SIZE: u32 = 16;
     match size {
         0..=MIN_SIZE => 0,
-        _ => (size / share).clamp(MIN_SIZE, max),
+        _ => (size / divisor).clamp(MIN_SIZE, max),
     }
 }
 

@@ -24,8 +24,8 @@ impl BuiltinPlugin for ServiceAccount {
         // A mirror pod reflects a static pod that is already running, so it is not mutated.
         if mirror_pod::is_mirror(&review.object) {
             return match mirror_pod::referenced_resource(&review.object) {
-                Some(what @ ("serviceaccounts" | "secrets")) => {
-                    let message = format!("a mirror pod may not reference {what}");
+                Some(resource @ ("serviceaccounts" | "secrets")) => {
+                    let message = format!("a mirror pod may not reference {resource}");
                     Err(Status::forbidden(POD, review.name(), &message))
                 }
                 _ => Ok(()),
@@ -36,12 +36,12 @@ impl BuiltinPlugin for ServiceAccount {
 }
 
 fn apply_service_account(store: &Store, pod: &mut Value) -> Result<(), Status> {
-    let given = |field: &str| {
+    let spec_field = |field: &str| {
         let name = pod.get("spec")?.get(field)?.as_str()?;
         (!name.is_empty()).then(|| name.to_owned())
     };
-    let name = given("serviceAccountName")
-        .or_else(|| given("serviceAccount"))
+    let name = spec_field("serviceAccountName")
+        .or_else(|| spec_field("serviceAccount"))
         .unwrap_or_else(|| "default".to_owned());
     let namespace = meta::namespace(pod).to_owned();
     let account = store.read_value(&SERVICE_ACCOUNT.key(&namespace, &name))?;
@@ -62,12 +62,12 @@ fn apply_service_account(store: &Store, pod: &mut Value) -> Result<(), Status> {
         .as_ref()
         .and_then(|account| account.get("imagePullSecrets"))
         .and_then(Value::as_array);
-    let own = spec
+    let pod_secrets = spec
         .get("imagePullSecrets")
         .and_then(Value::as_array)
-        .is_some_and(|own| !own.is_empty());
+        .is_some_and(|pod_secrets| !pod_secrets.is_empty());
     if let Some(secrets) = secrets
-        && !own
+        && !pod_secrets
         && !secrets.is_empty()
     {
         spec.insert("imagePullSecrets".to_owned(), secrets.clone().into());

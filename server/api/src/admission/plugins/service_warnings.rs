@@ -19,7 +19,8 @@ use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::{Store, Stored};
 
-/// Maximum number of objects scanned per write. Larger namespaces get only the condition.
+/// Maximum number of objects scanned per write. In larger namespaces, problems are only reported in the Service's
+/// status condition.
 const MAX_SCANNED_OBJECTS: usize = 2000;
 
 pub(super) struct Warnings;
@@ -138,14 +139,14 @@ impl Lookup<'_> {
     }
 
     /// Returns the selectors of the other Services in the namespace.
-    fn selectors(&self, own: &str) -> Result<Vec<BTreeMap<String, String>>, Status> {
+    fn selectors(&self, own_name: &str) -> Result<Vec<BTreeMap<String, String>>, Status> {
         let (all, _) = self
             .store
             .read_prefix(&SERVICE.prefix(Some(self.namespace)))?;
         let mut selectors = Vec::new();
         for kv in &all {
             let mut service = Stored::new(kv).value()?;
-            if meta::name(&service) != own {
+            if meta::name(&service) != own_name {
                 let selector = service["spec"]["selector"].take();
                 selectors.extend(serde_json::from_value(selector).ok());
             }

@@ -121,8 +121,8 @@ pub(super) fn should_inject(
         Some(_) => return false,
         None => labels.contains_key(REVISION_LABEL),
     };
-    let (own, annotations) = (meta::labels(pod), meta::annotations(pod));
-    match own
+    let (pod_labels, annotations) = (meta::labels(pod), meta::annotations(pod));
+    match pod_labels
         .get(INJECT)
         .or_else(|| annotations.get(INJECT))
         .map(String::as_str)

@@ -71,7 +71,7 @@ impl BuiltinPlugin for StorageObjectInUseProtection {
             return Ok(());
         };
         let mut finalizers = meta::finalizers(&review.object);
-        if !finalizers.iter().any(|own| own == finalizer) {
+        if !finalizers.iter().any(|entry| entry == finalizer) {
             finalizers.push(finalizer.to_owned());
             meta::set_finalizers(&mut review.object, &finalizers);
         }
@@ -86,8 +86,8 @@ fn protection_finalizer(kind: &Kind) -> Option<&'static str> {
         (PERSISTENT_VOLUME, VOLUME_PROTECTION),
         (VOLUME_ATTRIBUTES_CLASS, ATTRIBUTES_PROTECTION),
     ];
-    let own = kinds.into_iter().find(|(known, _)| *known == kind);
-    own.map(|(_, finalizer)| finalizer)
+    let entry = kinds.into_iter().find(|(known, _)| *known == kind);
+    entry.map(|(_, finalizer)| finalizer)
 }
 
 /// Allows a PVC to be expanded only if its StorageClass permits it.
@@ -113,8 +113,8 @@ impl BuiltinPlugin for PersistentVolumeClaimResize {
         if claim["status"]["phase"] != "Bound" {
             return reject("Only bound persistent volume claims can be expanded");
         }
-        let named = claim["spec"]["storageClassName"].as_str();
-        let name = meta::annotation(claim, CLASS_ANNOTATION).or(named);
+        let spec_class = claim["spec"]["storageClassName"].as_str();
+        let name = meta::annotation(claim, CLASS_ANNOTATION).or(spec_class);
         let class = match name.filter(|name| !name.is_empty()) {
             Some(name) => review
                 .context()

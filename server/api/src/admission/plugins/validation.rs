@@ -22,8 +22,8 @@ impl BuiltinPlugin for Validation {
         let (mut errors, warnings) = match (review.old, target.subresource_name()) {
             (None, _) => {
                 let (mut errors, warnings) = validate::with_warnings(kind, new, None);
-                let named = errors.iter().any(|error| error.field == "metadata.name");
-                if target.name.is_empty() && !named {
+                let has_name_error = errors.iter().any(|error| error.field == "metadata.name");
+                if target.name.is_empty() && !has_name_error {
                     errors.insert(
                         0,
                         FieldError::required("metadata.name", "name or generateName is required"),

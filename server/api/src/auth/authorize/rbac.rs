@@ -242,12 +242,12 @@ fn subject_of(binding: &BindingObject, identity: &Identity, namespace: &str) -> 
             "User" => subject.name == identity.user,
             "Group" => identity.in_group(&subject.name),
             "ServiceAccount" => {
-                let home = if subject.namespace.is_empty() {
+                let account_namespace = if subject.namespace.is_empty() {
                     namespace
                 } else {
                     &subject.namespace
                 };
-                identity.service_account() == Some((home, &subject.name))
+                identity.service_account() == Some((account_namespace, &subject.name))
             }
             _ => false,
         };
@@ -261,8 +261,8 @@ fn subject_of(binding: &BindingObject, identity: &Identity, namespace: &str) -> 
     })
 }
 
-fn listed(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|one| one == "*" || one == wanted)
+fn listed(list: &[String], value: &str) -> bool {
+    list.iter().any(|one| one == "*" || one == value)
 }
 
 impl Rule {
@@ -293,10 +293,10 @@ impl Rule {
             .any(|pattern| match pattern.split_once('/') {
                 _ if pattern == "*" => true,
                 None => subresource.is_empty() && pattern == resource,
-                Some((own, part)) => {
+                Some((rule_resource, part)) => {
                     !subresource.is_empty()
                         && part == subresource
-                        && (own == "*" || own == resource)
+                        && (rule_resource == "*" || rule_resource == resource)
                 }
             })
     }

@@ -74,11 +74,11 @@ impl JwksCache {
     pub async fn keys_for(&self, token: &Token) -> Arc<Vec<Key>> {
         let mut cached = self.cached.clone();
         let CachedKeys { keys, fetches } = cached.borrow_and_update().clone();
-        let has = |keys: &[Key]| match token.key_id() {
+        let has_key = |keys: &[Key]| match token.key_id() {
             None => !keys.is_empty(),
-            named => keys.iter().any(|key| key.id() == named),
+            key_id => keys.iter().any(|key| key.id() == key_id),
         };
-        if has(&keys) {
+        if has_key(&keys) {
             return keys;
         }
         let Ok(_permit) = self.waiting.try_acquire() else {

@@ -1,5 +1,5 @@
-//! Fetches the JWKS of issuers named in mesh policies. Policy authors choose the URL, so loopback and link-local
-//! addresses are blocked to prevent SSRF, as they are for Service endpoints.
+//! Fetches the JWKS of the issuers that mesh policies reference. Policy authors choose the URL, so loopback and
+//! link-local addresses are blocked to prevent SSRF, as they are for Service endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;

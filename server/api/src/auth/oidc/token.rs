@@ -25,8 +25,8 @@ pub(super) fn read(text: &str) -> Option<Token> {
 
 /// Validates the token's audience, expiry and not-before time.
 pub(super) fn check(token: &Token, audiences: &[String], now: Timestamp) -> Result<(), String> {
-    let mut named = token.audiences();
-    if !named.any(|audience| audiences.iter().any(|it| it == audience)) {
+    let mut token_audiences = token.audiences();
+    if !token_audiences.any(|audience| audiences.iter().any(|it| it == audience)) {
         return Err("the token matches none of the configured audiences".to_owned());
     }
     // Some issuers use fractional seconds.

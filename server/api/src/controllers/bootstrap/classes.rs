@@ -50,8 +50,8 @@ fn ingress() -> Value {
     })
 }
 
-/// Created once like the others: if Istio's own controller had the class `istio`, creating it again after its deletion
-/// would adopt that controller's Gateways.
+/// Returns the default GatewayClasses. They are created only once, like the other classes: if Istio's own controller
+/// used the class `istio`, recreating it after its deletion would adopt that controller's Gateways.
 fn gateways() -> [Value; 2] {
     let classes = [
         ("trireme", "Served by the cluster's ingress gateway"),

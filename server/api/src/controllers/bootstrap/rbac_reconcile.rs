@@ -17,16 +17,16 @@ use crate::request::route::Target;
 const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
 /// Returns the role with the missing rules added, or `None` if it is complete or must not be updated.
-fn with_missing_rules(role: &Value, wanted: &Value) -> Option<Value> {
+fn with_missing_rules(role: &Value, desired: &Value) -> Option<Value> {
     // The rules of aggregated roles are maintained by the aggregation controller.
-    let aggregates = wanted.get("aggregationRule").is_some();
+    let aggregates = desired.get("aggregationRule").is_some();
     if aggregates || meta::annotation(role, AUTO_UPDATE) != Some("true") {
         return None;
     }
-    let own = rules_in(role);
-    let granted = wanted["rules"].as_array()?.iter().zip(rules_in(wanted));
+    let existing_rules = rules_in(role);
+    let granted = desired["rules"].as_array()?.iter().zip(rules_in(desired));
     let missing: Vec<Value> = granted
-        .filter(|(_, rule)| !covered(&own, rule))
+        .filter(|(_, rule)| !covered(&existing_rules, rule))
         .map(|(written, _)| written.clone())
         .collect();
     if missing.is_empty() {
@@ -39,13 +39,13 @@ fn with_missing_rules(role: &Value, wanted: &Value) -> Option<Value> {
     Some(role)
 }
 
-/// Adds the rules of `wanted` that the stored role lacks.
-pub(super) async fn reconcile(caller: &Caller<'_>, wanted: &Value) -> Result<(), Status> {
-    let target = Target::object(CLUSTER_ROLE, "", meta::name(wanted));
+/// Adds the rules of `desired` that the stored role lacks.
+pub(super) async fn reconcile(caller: &Caller<'_>, desired: &Value) -> Result<(), Status> {
+    let target = Target::object(CLUSTER_ROLE, "", meta::name(desired));
     let Some(role) = caller.registry.store.read_value(&target.key())? else {
         return Ok(());
     };
-    let Some(object) = with_missing_rules(&role, wanted) else {
+    let Some(object) = with_missing_rules(&role, desired) else {
         return Ok(());
     };
     let request = UpdateRequest {
@@ -77,12 +77,15 @@ mod tests {
 
     #[test]
     fn missing_rules_are_added_and_existing_rules_kept() {
-        let wanted = role(&["pods", "replicationcontrollers"], "true");
-        let reconciled = with_missing_rules(&role(&["pods", "secrets"], "true"), &wanted).unwrap();
+        let desired = role(&["pods", "replicationcontrollers"], "true");
+        let reconciled = with_missing_rules(&role(&["pods", "secrets"], "true"), &desired).unwrap();
         let resources = |index: usize| &reconciled["rules"][index]["resources"];
         assert_eq!(resources(0), &json!(["pods", "secrets"]));
         assert_eq!(resources(1), &json!(["pods", "replicationcontrollers"]));
-        assert_eq!(with_missing_rules(&reconciled, &wanted), None);
-        assert_eq!(with_missing_rules(&role(&["pods"], "false"), &wanted), None);
+        assert_eq!(with_missing_rules(&reconciled, &desired), None);
+        assert_eq!(
+            with_missing_rules(&role(&["pods"], "false"), &desired),
+            None
+        );
     }
 }

@@ -82,12 +82,15 @@ fn merge_rules(lists: [Vec<Value>; 2]) -> Vec<Value> {
 }
 
 /// Returns one rule per API group, covering the resources that its kinds grant.
-fn rules_per_group(verbs: &[&str], of: impl Fn(&Grants) -> &'static [&'static str]) -> Vec<Value> {
+fn rules_per_group(
+    verbs: &[&str],
+    resources_of: impl Fn(&Grants) -> &'static [&'static str],
+) -> Vec<Value> {
     let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let kinds = Kinds::built_in();
     // All versions and views of a kind have the same grants.
     for kind in kinds.all().iter().filter(|kind| kind.stored() == **kind) {
-        let resources = of(&kind.rules().grants());
+        let resources = resources_of(&kind.rules().grants());
         if !resources.is_empty() {
             let group = groups.entry(kind.group().to_owned()).or_default();
             group.extend(resources);

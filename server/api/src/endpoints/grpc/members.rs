@@ -18,7 +18,8 @@ use trireme_raft::Replica;
 
 /// Interval between quorum checks. A check costs one Raft heartbeat round.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout of a quorum check. It outlasts an election, and leaves a node most of its 10 s lease to fail over.
+/// Timeout of a quorum check. It is longer than a leader election, yet leaves a node most of its 10 s lease to fail
+/// over to another server.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Service {
@@ -88,8 +89,8 @@ impl Subscription {
     async fn next(&mut self) -> Option<MemberList> {
         loop {
             if self.sent.is_some() {
-                let agrees = *self.latest.borrow_and_update() == self.sent;
-                if agrees {
+                let is_unchanged = *self.latest.borrow_and_update() == self.sent;
+                if is_unchanged {
                     self.latest.changed().await.ok()?;
                 } else {
                     // The monitor may never observe the state that this stream sent, so do not wait indefinitely.
@@ -99,8 +100,8 @@ impl Subscription {
             let has_quorum = self.latest.borrow().as_ref().map(|list| list.has_quorum);
             let list = match has_quorum {
                 Some(false) => MemberList::default(),
-                // The monitor's list may be older than one that the client got from another server. Concurrent checks share
-                // one read.
+                // Check again instead of using the monitor's list, which may be older than one that the client got from
+                // another server. Concurrent checks share one linearizable read.
                 _ => check(&self.replica).await,
             };
             if self.sent.as_ref() != Some(&list) {

@@ -174,7 +174,7 @@ impl Call {
     }
 
     /// Resolves a collection and parses its label and field selectors.
-    async fn selected(
+    async fn target_with_selection(
         &mut self,
         resource: &Option<v1::Resource>,
         namespace: &str,
@@ -226,7 +226,7 @@ impl Call {
         allowed.and_then(|()| body::decode_json(json))
     }
 
-    /// Resolves a target that must name a single object.
+    /// Resolves the target of a request for a single object, and requires its name and namespace.
     async fn object(
         &mut self,
         resource: &Option<v1::Resource>,
@@ -262,7 +262,7 @@ impl Call {
     }
 
     /// Returns the written object, and keeps its warnings for the response.
-    fn written(&mut self, outcome: Outcome) -> v1::Object {
+    fn record_outcome(&mut self, outcome: Outcome) -> v1::Object {
         self.warnings.extend(outcome.warnings);
         message(&outcome.document)
     }
@@ -417,7 +417,7 @@ async fn create(call: &mut Call, request: v1::CreateRequest) -> Result<v1::Objec
         "token" => subresource::token::request(&caller, &target, decoded.object, &options).await?,
         _ => return Err(Status::method_not_allowed_here()),
     };
-    Ok(call.written(outcome))
+    Ok(call.record_outcome(outcome))
 }
 
 async fn update(call: &mut Call, request: v1::UpdateRequest) -> Result<v1::Object, Status> {
@@ -435,7 +435,7 @@ async fn update(call: &mut Call, request: v1::UpdateRequest) -> Result<v1::Objec
         options,
     };
     let outcome = verb::update::update(&call.caller(), request).await?;
-    Ok(call.written(outcome))
+    Ok(call.record_outcome(outcome))
 }
 
 async fn patch(call: &mut Call, request: v1::PatchRequest) -> Result<v1::Object, Status> {
@@ -460,7 +460,7 @@ async fn patch(call: &mut Call, request: v1::PatchRequest) -> Result<v1::Object,
         options,
     };
     let outcome = verb::patch::patch(&call.caller(), request).await?;
-    Ok(call.written(outcome))
+    Ok(call.record_outcome(outcome))
 }
 
 async fn apply(call: &mut Call, request: v1::ApplyRequest) -> Result<v1::Object, Status> {
@@ -486,7 +486,7 @@ async fn apply(call: &mut Call, request: v1::ApplyRequest) -> Result<v1::Object,
         options,
     };
     let outcome = verb::patch::server_side(&call.caller(), request).await?;
-    Ok(call.written(outcome))
+    Ok(call.record_outcome(outcome))
 }
 
 fn delete_options(
@@ -519,14 +519,14 @@ async fn delete(call: &mut Call, request: v1::DeleteRequest) -> Result<v1::Delet
     let outcome = verb::delete::delete(&call.caller(), &target, &options).await?;
     Ok(v1::DeleteReply {
         deleted: outcome.deleted,
-        object: Some(call.written(outcome)),
+        object: Some(call.record_outcome(outcome)),
     })
 }
 
 async fn watch(call: &mut Call, request: v1::WatchRequest) -> Result<Watcher, Status> {
     let (labels, fields) = (&request.label_selector, &request.field_selector);
     let (target, selection) = call
-        .selected(&request.resource, &request.namespace, labels, fields)
+        .target_with_selection(&request.resource, &request.namespace, labels, fields)
         .await?;
     // Without a resource version, the watch sends the current objects followed by a bookmark.
     let initial = request.resource_version.is_empty();
@@ -640,17 +640,17 @@ impl Resources for Service {
             .run_with_limits(arrival, watch(&mut call, request))
             .await;
         let audit_guard = call.begin_stream(&result);
-        let result = result.map(|watching| -> Self::WatchStream {
+        let result = result.map(|watcher| -> Self::WatchStream {
             let batches =
-                futures_util::stream::unfold((watching, audit_guard), |state| async move {
-                    let (mut watching, audit_guard) = state;
-                    let items = watching.next().await?;
-                    let kind = &watching.kind;
+                futures_util::stream::unfold((watcher, audit_guard), |state| async move {
+                    let (mut watcher, audit_guard) = state;
+                    let items = watcher.next().await?;
+                    let kind = &watcher.kind;
                     let events: Vec<Result<v1::WatchEvent, GrpcStatus>> = items
                         .iter()
                         .map(|item| event(kind, item).map_err(|error| status(&error)))
                         .collect();
-                    Some((futures_util::stream::iter(events), (watching, audit_guard)))
+                    Some((futures_util::stream::iter(events), (watcher, audit_guard)))
                 });
             Box::pin(batches.flatten())
         });

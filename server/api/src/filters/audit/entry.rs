@@ -86,7 +86,7 @@ impl Entry {
                 name: info.name,
             },
         };
-        let terms = audit.policy().config_for(&Request {
+        let config = audit.policy().config_for(&Request {
             user: &origin.user.user,
             groups: &origin.user.groups,
             verb,
@@ -97,7 +97,7 @@ impl Entry {
         let mut set = |field: &str, value: Value| event.insert(field.to_owned(), value);
         set("kind", "Event".into());
         set("apiVersion", "audit.k8s.io/v1".into());
-        set("level", terms.level.name().into());
+        set("level", config.level.name().into());
         set("auditID", origin.id.into());
         set("requestURI", origin.uri.into());
         set("verb", verb.into());
@@ -125,7 +125,7 @@ impl Entry {
         set("requestReceivedTimestamp", received.clone().into());
         let mut entry = Entry {
             audit: audit.clone(),
-            config: terms,
+            config,
             event,
             is_complete: false,
         };
@@ -160,7 +160,7 @@ impl Entry {
 
     /// Records the request body and completes `objectRef` from it.
     pub fn record_request(&mut self, object: &Value) {
-        if let Some(Value::Object(own)) = self.event.get_mut("objectRef") {
+        if let Some(Value::Object(object_ref)) = self.event.get_mut("objectRef") {
             let found = [
                 ("namespace", meta::namespace(object)),
                 ("name", meta::name(object)),
@@ -168,8 +168,8 @@ impl Entry {
                 ("resourceVersion", meta::resource_version(object)),
             ];
             for (field, value) in found {
-                if !value.is_empty() && !own.contains_key(field) {
-                    own.insert(field.to_owned(), value.into());
+                if !value.is_empty() && !object_ref.contains_key(field) {
+                    object_ref.insert(field.to_owned(), value.into());
                 }
             }
         }

@@ -38,13 +38,16 @@ struct AuditId(HeaderValue);
 
 /// Assigns the request's audit ID and returns it for the response header.
 pub(crate) fn assign_id<B>(request: &mut Request<B>) -> HeaderValue {
-    let own = text(request.headers(), ID_HEADER);
-    let own = HeaderValue::from_str(&own[..own.len().min(MAX_ID_BYTES)]);
-    let name = own.ok().filter(|own| !own.is_empty()).unwrap_or_else(|| {
-        // A UUID is always a valid header value.
-        HeaderValue::from_str(&crate::request::uid::generate())
-            .unwrap_or(HeaderValue::from_static("-"))
-    });
+    let client_value = text(request.headers(), ID_HEADER);
+    let client_value = HeaderValue::from_str(&client_value[..client_value.len().min(MAX_ID_BYTES)]);
+    let name = client_value
+        .ok()
+        .filter(|client_value| !client_value.is_empty())
+        .unwrap_or_else(|| {
+            // A UUID is always a valid header value.
+            HeaderValue::from_str(&crate::request::uid::generate())
+                .unwrap_or(HeaderValue::from_static("-"))
+        });
     request.extensions_mut().insert(AuditId(name.clone()));
     name
 }
@@ -80,12 +83,16 @@ pub(crate) async fn impersonator(
     if !names.any(|name| name.starts_with(IMPERSONATION)) {
         return None;
     }
-    let mut own = HeaderMap::new();
+    let mut client_value = HeaderMap::new();
     if let Some(authorization) = headers.get(header::AUTHORIZATION) {
-        own.insert(header::AUTHORIZATION, authorization.clone());
+        client_value.insert(header::AUTHORIZATION, authorization.clone());
     }
-    let identity =
-        authenticate::authenticate_request(&auditor.authenticator, certificate.clone(), path, &own);
+    let identity = authenticate::authenticate_request(
+        &auditor.authenticator,
+        certificate.clone(),
+        path,
+        &client_value,
+    );
     identity.await.ok()
 }
 
@@ -188,8 +195,8 @@ impl Entry {
         let code = response.status().as_u16();
         let is_streaming = response.body().size_hint().exact().is_none();
         let is_upgrade = code == 101;
-        // A response from an extension API server is always streamed, so Content-Length distinguishes it from a
-        // long-running one.
+        // Streamed responses without Content-Length are treated as long-running. The header is checked because every
+        // response from an extension API server is streamed, even a short one.
         if is_streaming && !response.headers().contains_key(header::CONTENT_LENGTH) || is_upgrade {
             self.started(code);
         }

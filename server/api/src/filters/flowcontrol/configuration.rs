@@ -15,12 +15,13 @@ pub(super) fn configuration(kvs: &[KeyValue]) -> Configuration {
     let read = kvs.iter().map(|kv| serde_json::from_slice(&kv.value));
     let mut objects: Vec<Value> = read.filter_map(Result::ok).collect();
     let is_new = objects.is_empty();
-    for own in flowcontrol::objects() {
-        let same =
-            |it: &Value| meta::kind(it) == meta::kind(&own) && meta::name(it) == meta::name(&own);
-        let needed = is_new || flowcontrol::is_mandatory(meta::name(&own));
+    for builtin in flowcontrol::objects() {
+        let same = |it: &Value| {
+            meta::kind(it) == meta::kind(&builtin) && meta::name(it) == meta::name(&builtin)
+        };
+        let needed = is_new || flowcontrol::is_mandatory(meta::name(&builtin));
         if needed && !objects.iter().any(same) {
-            objects.push(own);
+            objects.push(builtin);
         }
     }
     let mut configuration = Configuration::default();
@@ -58,7 +59,7 @@ fn count(value: &Value, field: &str) -> usize {
 
 fn level(object: &Value) -> LevelSpec {
     let spec = &object["spec"];
-    let (own, response) = match spec["type"].as_str() {
+    let (builtin, response) = match spec["type"].as_str() {
         Some("Exempt") => (&spec["exempt"], LimitResponse::Exempt),
         _ => {
             let limited = &spec["limited"];
@@ -79,9 +80,9 @@ fn level(object: &Value) -> LevelSpec {
         name: meta::name(object).to_owned(),
         uid: meta::uid(object).to_owned(),
         shares: Shares {
-            nominal: number(own, "nominalConcurrencyShares").unwrap_or_default(),
-            lendable_percent: number(own, "lendablePercent").unwrap_or_default(),
-            borrowing_percent: number(own, "borrowingLimitPercent"),
+            nominal: number(builtin, "nominalConcurrencyShares").unwrap_or_default(),
+            lendable_percent: number(builtin, "lendablePercent").unwrap_or_default(),
+            borrowing_percent: number(builtin, "borrowingLimitPercent"),
         },
         response,
     }
@@ -152,8 +153,8 @@ mod tests {
         for schema in &mut configuration.schemas {
             schema.uid = schema.name.clone();
         }
-        let mut fairness = Dispatcher::new(600);
-        fairness.configure(configuration, 0);
+        let mut dispatcher = Dispatcher::new(600);
+        dispatcher.configure(configuration, 0);
         let groups: Vec<String> = groups.split(' ').map(str::to_owned).collect();
         let request = Request {
             user,
@@ -161,8 +162,8 @@ mod tests {
             verb,
             target,
         };
-        let mark = fairness.arrive(&request, 1, 0).classification;
-        format!("{}/{}", mark.schema_uid, mark.level_uid)
+        let classification = dispatcher.arrive(&request, 1, 0).classification;
+        format!("{}/{}", classification.schema_uid, classification.level_uid)
     }
 
     #[test]
@@ -177,7 +178,7 @@ mod tests {
         let leases = of("coordination.k8s.io", "leases", "kube-node-lease");
         let account = "system:serviceaccount:default:a";
         let accounts = "system:serviceaccounts system:authenticated";
-        let own = "system:serviceaccount:kube-system:a";
+        let builtin = "system:serviceaccount:kube-system:a";
         let (node, eve) = ("system:nodes", "system:authenticated");
         for (user, groups, verb, target, expected) in [
             ("root", "system:masters", "get", pods, "exempt/exempt"),
@@ -197,14 +198,14 @@ mod tests {
                 "service-accounts/workload-low",
             ),
             (
-                own,
+                builtin,
                 accounts,
                 "list",
                 pods,
                 "kube-system-service-accounts/workload-high",
             ),
             (
-                own,
+                builtin,
                 accounts,
                 "update",
                 leases,

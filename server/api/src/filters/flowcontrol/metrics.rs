@@ -69,9 +69,9 @@ const FLOW_METRICS: [Counter<FlowReport>; 5] = [
     ),
 ];
 
-pub(super) fn render(fairness: &Dispatcher) -> String {
+pub(super) fn render(dispatcher: &Dispatcher) -> String {
     let mut out = String::new();
-    write(&mut Encoder::new(&mut out), fairness);
+    write(&mut Encoder::new(&mut out), dispatcher);
     out
 }
 
@@ -81,17 +81,17 @@ fn labels(flow: &FlowReport) -> Labels {
         .with("flow_schema", &flow.schema)
 }
 
-fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
+fn write(encoder: &mut Encoder<'_>, dispatcher: &Dispatcher) {
     for (name, kind, help, value) in LEVEL_METRICS {
         let mut family = encoder.family(name, kind, help);
-        for level in fairness.levels() {
+        for level in dispatcher.levels() {
             let labels = Labels::new().with("priority_level", &level.name);
             family.sample(&labels, value(&level));
         }
     }
     for (name, kind, help, value) in FLOW_METRICS {
         let mut family = encoder.family(name, kind, help);
-        for flow in fairness.flows() {
+        for flow in dispatcher.flows() {
             family.sample(&labels(flow), value(flow));
         }
     }
@@ -100,7 +100,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
         MetricType::Counter,
         "Number of requests rejected by API Priority and Fairness.",
     );
-    for flow in fairness.flows() {
+    for flow in dispatcher.flows() {
         for (reason, count) in RejectReason::ALL.into_iter().zip(flow.rejected) {
             if count > 0 {
                 family.sample(&labels(flow).with("reason", reason.name()), count);
@@ -112,7 +112,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
         MetricType::Histogram,
         "Time that requests spent in a queue.",
     );
-    for flow in fairness.flows() {
+    for flow in dispatcher.flows() {
         for (execute, waited) in [("true", &flow.waited), ("false", &flow.waited_rejected)] {
             let labels = labels(flow).with("execute", execute);
             histogram(&mut family, &labels, waited, &DURATION_BOUNDS, MICROSECONDS);
@@ -123,7 +123,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
         MetricType::Histogram,
         "Execution time of requests. For watches, only initialization is measured.",
     );
-    for flow in fairness.flows() {
+    for flow in dispatcher.flows() {
         for (kind, executed) in [("regular", &flow.executed), ("watch", &flow.watch_setup)] {
             let labels = labels(flow).with("type", kind);
             histogram(
@@ -140,7 +140,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
         MetricType::Histogram,
         "Estimated number of seats per request.",
     );
-    for flow in fairness.flows() {
+    for flow in dispatcher.flows() {
         histogram(&mut family, &labels(flow), &flow.widths, &WIDTH_BOUNDS, 1.0);
     }
 }

@@ -42,7 +42,7 @@ pub(super) struct NodeSample {
 
 /// The current usage of a node or container.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Amount {
+pub(super) struct Usage {
     pub until: Timestamp,
     pub window: SignedDuration,
     pub cpu_nano: u64,
@@ -51,9 +51,9 @@ pub(super) struct Amount {
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct NodeUsage {
-    pub node: Option<Amount>,
+    pub node: Option<Usage>,
     /// The pods for which all containers could be measured.
-    pub pods: ByPod<Amount>,
+    pub pods: ByPod<Usage>,
 }
 
 /// Samples the node and computes its usage since `before`. Takes two samples if there is no baseline.
@@ -97,7 +97,7 @@ impl NodeSample {
     fn of(summary: &Value) -> NodeSample {
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let mut counts = NodeSample {
-            node: count(&summary["node"]),
+            node: parse_sample(&summary["node"]),
             ..NodeSample::default()
         };
         for pod in list(&summary["pods"]) {
@@ -105,7 +105,10 @@ impl NodeSample {
             let containers = list(&pod["containers"])
                 .into_iter()
                 .filter_map(|container| {
-                    Some((container["name"].as_str()?.to_owned(), count(&container)?))
+                    Some((
+                        container["name"].as_str()?.to_owned(),
+                        parse_sample(&container)?,
+                    ))
                 });
             counts.pods.insert(uid.to_owned(), containers.collect());
         }
@@ -113,24 +116,24 @@ impl NodeSample {
     }
 }
 
-fn count(of: &Value) -> Option<Sample> {
+fn parse_sample(stats: &Value) -> Option<Sample> {
     let time = |text: &Value| text.as_str()?.parse().ok();
     Some(Sample {
-        at: time(&of["cpu"]["time"])?,
-        start_time: time(&of["startTime"]),
-        cpu_nanoseconds: of["cpu"]["usageCoreNanoSeconds"].as_u64()?,
-        memory_bytes: of["memory"]["workingSetBytes"].as_u64()?,
+        at: time(&stats["cpu"]["time"])?,
+        start_time: time(&stats["startTime"]),
+        cpu_nanoseconds: stats["cpu"]["usageCoreNanoSeconds"].as_u64()?,
+        memory_bytes: stats["memory"]["workingSetBytes"].as_u64()?,
     })
 }
 
 fn between(before: &NodeSample, after: &NodeSample) -> NodeUsage {
     let pods = after.pods.iter().filter_map(|(uid, containers)| {
         let baseline = before.pods.get(uid);
-        let amounts: Option<BTreeMap<String, Amount>> = containers
+        let amounts: Option<BTreeMap<String, Usage>> = containers
             .iter()
             .map(|(name, count)| {
                 let baseline = baseline.and_then(|baseline| baseline.get(name));
-                Some((name.clone(), amount(baseline, count)?))
+                Some((name.clone(), usage_between(baseline, count)?))
             })
             .collect();
         Some((uid.clone(), amounts.filter(|amounts| !amounts.is_empty())?))
@@ -139,15 +142,15 @@ fn between(before: &NodeSample, after: &NodeSample) -> NodeUsage {
         node: after
             .node
             .as_ref()
-            .and_then(|node| amount(before.node.as_ref(), node)),
+            .and_then(|node| usage_between(before.node.as_ref(), node)),
         pods: pods.collect(),
     }
 }
 
-fn amount(before: Option<&Sample>, after: &Sample) -> Option<Amount> {
+fn usage_between(before: Option<&Sample>, after: &Sample) -> Option<Usage> {
     let same = before.filter(|before| before.start_time == after.start_time);
     // A container that started after the baseline is measured from zero.
-    let (since, counted) = match same {
+    let (since, baseline_nanoseconds) = match same {
         Some(before) => (before.at, before.cpu_nanoseconds),
         None => (after.start_time?, 0),
     };
@@ -155,9 +158,9 @@ fn amount(before: Option<&Sample>, after: &Sample) -> Option<Amount> {
     if window < MIN_WINDOW {
         return None;
     }
-    let used = u128::from(after.cpu_nanoseconds.saturating_sub(counted));
+    let used = u128::from(after.cpu_nanoseconds.saturating_sub(baseline_nanoseconds));
     let rate = used * 1_000_000_000 / window.as_nanos().unsigned_abs();
-    Some(Amount {
+    Some(Usage {
         until: after.at,
         window,
         cpu_nano: u64::try_from(rate).unwrap_or(u64::MAX),

@@ -170,8 +170,8 @@ fn consume_disruption(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Re
             "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
         return Err(Status::forbidden(POD_DISRUPTION_BUDGET, &name, message));
     }
-    let left = number(status, "disruptionsAllowed");
-    if left <= 0 {
+    let allowed = number(status, "disruptionsAllowed");
+    if allowed <= 0 {
         let (healthy, desired) = (
             number(status, "currentHealthy"),
             number(status, "desiredHealthy"),
@@ -190,9 +190,9 @@ fn consume_disruption(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Re
         return Err(budget_error(&message, 0));
     }
     let at = meta::timestamp(now);
-    status["disruptionsAllowed"] = (left - 1).into();
+    status["disruptionsAllowed"] = (allowed - 1).into();
     status["disruptedPods"][pod] = at.as_str().into();
-    if left == 1 {
+    if allowed == 1 {
         let conditions = status["conditions"].as_array_mut();
         for existing in conditions.into_iter().flatten() {
             if existing["type"] == "DisruptionAllowed" {
@@ -213,7 +213,7 @@ fn budget_error(message: &str, retry_after_seconds: u32) -> Status {
     Status::new(429, "TooManyRequests", BUDGET_VIOLATION, Some(details))
 }
 
-/// Sets the `DisruptionTarget` condition, which tells the pod's controller that it was evicted.
+/// Sets the `DisruptionTarget` condition, from which the pod's controller learns that the pod was evicted.
 fn set_disruption_target(pod: &mut Value, now: jiff::Timestamp) {
     let condition = json!({
         "type": "DisruptionTarget",

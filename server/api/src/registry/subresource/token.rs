@@ -19,32 +19,32 @@ use crate::storage::store::Freshness;
 const MIN_SECONDS: i64 = 600;
 const MAX_SECONDS: i64 = 1 << 32;
 const DEFAULT_SECONDS: i64 = 3600;
-/// The actual lifetime of a pod's automounted token.
+/// Actual lifetime of a pod's automounted token, which is longer than the expiry that the response reports.
 const EXTENDED_TOKEN_SECONDS: i64 = 365 * 24 * 3600;
 
 pub(crate) async fn request(
     caller: &Caller<'_>,
     target: &Target,
-    mut wanted: Value,
+    mut token_request: Value,
     options: &WriteOptions,
 ) -> Result<Outcome, Status> {
     caller.authorize("create", target, None).await?;
-    check_type_of("authentication.k8s.io/v1", "TokenRequest", &wanted)?;
+    check_type_of("authentication.k8s.io/v1", "TokenRequest", &token_request)?;
     schema::check_type(
         "io.k8s.api.authentication.v1.TokenRequest",
         "v1",
-        &mut wanted,
+        &mut token_request,
         Vec::new(),
         schema::FieldValidation::Ignore,
     )?;
-    let (wanted, feedback) = super::admit(caller, target, options, wanted).await?;
+    let (token_request, feedback) = super::admit(caller, target, options, token_request).await?;
     let registry = caller.registry;
     registry.store.ensure_fresh(Freshness::Linearizable).await?;
     let account = registry
         .store
         .read_value(&target.key())?
         .ok_or_else(|| Status::not_found(&target.kind, &target.name))?;
-    let spec = wanted.get("spec").cloned().unwrap_or_default();
+    let spec = token_request.get("spec").cloned().unwrap_or_default();
     let seconds = spec
         .get("expirationSeconds")
         .and_then(Value::as_i64)
@@ -183,27 +183,27 @@ fn bound_object(
     if *kind != *POD {
         return Ok(Some(bound));
     }
-    let of = |field: &str| {
+    let spec_field = |field: &str| {
         object
             .get("spec")
             .and_then(|spec| spec.get(field))
             .and_then(Value::as_str)
             .unwrap_or("")
     };
-    if of("serviceAccountName") != target.name {
+    if spec_field("serviceAccountName") != target.name {
         return Err(Status::bad_request(format!(
             "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
             target.name
         )));
     }
     if let Some(node) = caller.identity.node()
-        && of("nodeName") != node
+        && spec_field("nodeName") != node
     {
         let message =
             format!("node {node:?} requested a token bound to a pod scheduled on a different node");
         return Err(Status::forbidden(&target.kind, &target.name, &message));
     }
-    bound.node = node_claim(caller, of("nodeName"))?;
+    bound.node = node_claim(caller, spec_field("nodeName"))?;
     Ok(Some(bound))
 }
 

@@ -8,9 +8,9 @@ use trireme_model::status::Status;
 use crate::admission::{AdmissionContext, Decisions, Halt, Write};
 use crate::storage::store::{Freshness, Store};
 
-/// Maximum number of conflicts before a write fails. Each means that another write won. With the backoff below, 16 is
-/// enough for a few hundred concurrent writers on one object. Calling an external admission plugin again also counts as
-/// a conflict.
+/// Maximum number of conflicts before a write fails. Each conflict means that a concurrent write succeeded. With the
+/// backoff below, 16 is enough for a few hundred concurrent writers on one object. Calling an external admission plugin
+/// again also counts as a conflict.
 const MAX_CONFLICTS: u32 = 16;
 /// Backoff after the first conflict. Doubles up to `MAX_BACKOFF_MS`, with jitter.
 const INITIAL_BACKOFF_MS: u64 = 1;

@@ -99,8 +99,9 @@ pub(crate) async fn create_checked(
             Ok(admitted) => admitted,
             Err(halt) => {
                 if let Err(rejection) = Box::pin(attempts.resume(&write, halt)).await {
-                    // A retried apply whose first response was lost conflicts with the IPs and ports of the object that
-                    // it created.
+                    // If a client retries an apply whose first response was lost, admission rejects the IPs and ports
+                    // that the first attempt allocated. Return `AlreadyExists`, so that the apply is repeated as an
+                    // update.
                     return match track {
                         FieldTracking::Applied if store.read(&target.key())?.is_some() => {
                             Err(Status::already_exists(&target.kind, &target.name))
@@ -195,8 +196,8 @@ fn conflict_error(write: &Write<'_>, generated: bool) -> Status {
 pub(crate) fn set_request_namespace(target: &Target, object: &mut Value) -> Result<(), Status> {
     match &target.namespace {
         Some(namespace) => {
-            let own = meta::namespace(object);
-            if !own.is_empty() && own != namespace {
+            let body_namespace = meta::namespace(object);
+            if !body_namespace.is_empty() && body_namespace != namespace {
                 return Err(Status::bad_request(
                     "the namespace of the provided object does not match the namespace sent on the request",
                 ));
@@ -221,21 +222,21 @@ pub(crate) fn check_type(kind: &Kind, object: &Value) -> Result<(), Status> {
 }
 
 pub(crate) fn check_type_of(api_version: &str, kind: &str, object: &Value) -> Result<(), Status> {
-    let (own_version, own_kind) = (meta::api_version(object), meta::kind(object));
-    if !own_kind.is_empty() && own_kind != kind {
-        let version = if own_version.is_empty() {
+    let (body_version, body_kind) = (meta::api_version(object), meta::kind(object));
+    if !body_kind.is_empty() && body_kind != kind {
+        let version = if body_version.is_empty() {
             api_version
         } else {
-            own_version
+            body_version
         };
         return Err(Status::bad_request(format!(
-            "{own_kind} in version {version:?} cannot be handled as a {kind}: \
-             the kind in the data ({own_kind}) does not match the expected kind ({kind})"
+            "{body_kind} in version {version:?} cannot be handled as a {kind}: \
+             the kind in the data ({body_kind}) does not match the expected kind ({kind})"
         )));
     }
-    if !own_version.is_empty() && own_version != api_version {
+    if !body_version.is_empty() && body_version != api_version {
         return Err(Status::bad_request(format!(
-            "the API version in the data ({own_version}) does not match the expected API version ({api_version})"
+            "the API version in the data ({body_version}) does not match the expected API version ({api_version})"
         )));
     }
     Ok(())

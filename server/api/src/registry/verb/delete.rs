@@ -121,10 +121,10 @@ fn grace_seconds(kind: &Kind, current: &Value, options: &DeleteOptions) -> i64 {
         return 0;
     }
     let spec = current.get("spec");
-    let text = |half: &str, field: &str| {
+    let text = |section: &str, field: &str| {
         current
-            .get(half)
-            .and_then(|half| half.get(field))
+            .get(section)
+            .and_then(|section| section.get(field))
             .and_then(Value::as_str)
             .unwrap_or("")
             .to_owned()
@@ -149,7 +149,7 @@ fn grace_seconds(kind: &Kind, current: &Value, options: &DeleteOptions) -> i64 {
 
 /// Sets `deletionTimestamp` and the grace period. A repeated delete can only shorten the grace period.
 fn mark_for_deletion(kind: &Kind, object: &mut Value, grace: i64, now: Timestamp) {
-    let began = match (
+    let deleted_at = match (
         meta::deletion_timestamp(object),
         meta::deletion_grace_period_seconds(object),
     ) {
@@ -170,7 +170,7 @@ fn mark_for_deletion(kind: &Kind, object: &mut Value, grace: i64, now: Timestamp
             now
         }
     };
-    let at = began
+    let at = deleted_at
         .checked_add(SignedDuration::from_secs(grace))
         .unwrap_or(Timestamp::MAX);
     meta::set_deletion(object, at, grace);

@@ -65,9 +65,12 @@ pub(crate) async fn guaranteed_update(
                         converted.into_value()?
                     }
                     _ if content_only => {
-                        let mut outline = stored.decode_partial()?;
-                        meta::set_resource_version(&mut outline, &stored.mod_revision.to_string());
-                        outline
+                        let mut partial_object = stored.decode_partial()?;
+                        meta::set_resource_version(
+                            &mut partial_object,
+                            &stored.mod_revision.to_string(),
+                        );
+                        partial_object
                     }
                     _ => stored.value()?,
                 };

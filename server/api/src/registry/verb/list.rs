@@ -192,19 +192,19 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
     let mut bytes = 0;
     // Counts all objects read, including those that the selectors filter out.
     let (mut scanned, mut scanned_bytes) = (0, 0);
-    let everything = request.selection.is_everything();
+    let selects_everything = request.selection.is_everything();
     // With selectors, the remaining count is unknown without reading the rest.
-    let counted = everything && request.limit_bytes == 0;
+    let counted = selects_everything && request.limit_bytes == 0;
     loop {
-        let wanted = if request.limit == 0 {
+        let page_remaining = if request.limit == 0 {
             usize::MAX
         } else {
             request.limit - items.len()
         };
         // Without selectors, read exactly one page. The reply reports whether more keys follow.
-        let chunk = if everything && request.limit > 0 {
-            wanted
-        } else if everything {
+        let chunk = if selects_everything && request.limit > 0 {
+            page_remaining
+        } else if selects_everything {
             0
         } else {
             CHUNK_SIZE
@@ -254,9 +254,9 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
                 Document::Value(value)
             } else {
                 let document = Document::of(&kind, stored)?;
-                if !everything {
-                    let outline = document.decode_partial()?;
-                    if !request.selection.matches(&kind, &outline) {
+                if !selects_everything {
+                    let partial_object = document.decode_partial()?;
+                    if !request.selection.matches(&kind, &partial_object) {
                         continue;
                     }
                 }

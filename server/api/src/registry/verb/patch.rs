@@ -102,12 +102,12 @@ fn patched(
     kind: &trireme_model::kinds::Kind,
     patch_type: PatchType,
     object: &Value,
-    by: &Value,
+    patch_document: &Value,
 ) -> Result<Value, Status> {
     let patched = match patch_type {
-        PatchType::Json => patch::json(object, by),
-        PatchType::Merge => patch::merge(object, by),
-        PatchType::Strategic => patch::strategic(kind, object, by),
+        PatchType::Json => patch::json(object, patch_document),
+        PatchType::Merge => patch::merge(object, patch_document),
+        PatchType::Strategic => patch::strategic(kind, object, patch_document),
     }?;
     complexity::check(&patched)?;
     Ok(patched)

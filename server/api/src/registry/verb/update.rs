@@ -250,8 +250,8 @@ impl<'a> Edit<'a> {
 
     /// Returns a conflict if the request has a resourceVersion other than the current one. An empty value or `0` is
     /// unconditional.
-    fn check_not_modified(&self, current: &Value, named: &Value) -> Result<(), Status> {
-        let version = meta::resource_version(named);
+    fn check_not_modified(&self, current: &Value, requested: &Value) -> Result<(), Status> {
+        let version = meta::resource_version(requested);
         if !["", "0"].contains(&version) && version != meta::resource_version(current) {
             let target = self.write.target;
             return Err(Status::modified(&target.kind, &target.name));

@@ -31,8 +31,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between bookmarks on an idle watch. kube-apiserver's one minute is too long for clients to resume after
 /// compaction, and a bookmark costs only about 200 bytes.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
-/// How often an idle watch checks that this server still has contact with the quorum. It must exceed the interval of
-/// the replica's progress reports, which a check restarts.
+/// Interval at which an idle watch checks that this server still has contact with the quorum. It must be longer than
+/// the interval of the replica's progress reports, because each check restarts the wait for the next report.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of items per batch, which bounds the memory used by a large initial list.
 const MAX_BATCH: usize = 256;
@@ -90,7 +90,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
     store.check_quorum_contact().await?;
     let version = parse_version(&request.resource_version)?;
     let kind = request.target.kind.clone();
-    let wants_initial = request
+    let sends_initial = request
         .send_initial_events
         .unwrap_or(version.unwrap_or(0) == 0);
     let freshness = match version {
@@ -100,7 +100,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
     };
     let mut failure = None;
     let mut initial = VecDeque::new();
-    let after = if wants_initial {
+    let after = if sends_initial {
         let list = ListRequest {
             selection: request.selection.clone(),
             resource_version: request.resource_version.clone(),

@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn request_info_is_parsed_from_method_and_path() {
-        for (method, path, wanted) in [
+        for (method, path, expected) in [
             ("GET", "/apis/a.b/v1", "get||||"),
             ("GET", "/apis/a.b/v1/tabs", "list||tabs||"),
             ("GET", "/apis/a.b/v1/tabs?watch=1", "watch||tabs||"),
@@ -176,7 +176,7 @@ mod tests {
             let it = RequestInfo::parse(&request, &segments);
             assert_eq!(
                 [it.verb, it.namespace, it.resource, it.name, it.subresource].join("|"),
-                wanted
+                expected
             );
         }
     }

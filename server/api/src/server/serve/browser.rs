@@ -14,9 +14,12 @@ fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     headers.get(name).map(|it| it.to_str().unwrap_or_default())
 }
 
-/// Returns true if a browser is connected directly. Other WebSocket clients send arbitrary origins, and behind `kubectl
-/// proxy` the origin is the proxy's. A page cannot forge `X-Forwarded-For` on a cross-origin request, because this
-/// server grants no CORS permissions.
+/// Returns true if the client is a browser that is connected directly, which is the only case in which the `Origin`
+/// check applies.
+///
+/// Non-browser WebSocket clients send arbitrary `Origin` values, and behind `kubectl proxy` the origin is the proxy's,
+/// so both are excluded. A page cannot forge `X-Forwarded-For` to skip the check, because this server grants no CORS
+/// permissions.
 pub(super) fn is_browser(headers: &HeaderMap) -> bool {
     let agent = text(headers, header::USER_AGENT).unwrap_or_default();
     (agent.starts_with("Mozilla/") || headers.contains_key("sec-fetch-site"))

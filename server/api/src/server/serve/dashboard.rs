@@ -36,7 +36,7 @@ impl Port {
         query_prefix: &'static str,
         query_handler: Box<dyn Fn(Identity, Uri) -> QueryFuture + Send + Sync>,
     ) -> Port {
-        self.pages = Some(Arc::new(Dashboard {
+        self.dashboard = Some(Arc::new(Dashboard {
             file,
             query_prefix,
             query_handler,

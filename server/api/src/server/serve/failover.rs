@@ -1,10 +1,12 @@
-//! Failover for clients that do not watch `trireme.v1.Members`: kubectl, client-go, Envoy and proxies of older releases.
+//! Failover for clients that do not watch `trireme.v1.Members`: kubectl, client-go, Envoy and proxies of older
+//! releases.
 //!
-//! They keep a connection for as long as it is open. A server that has lost contact with the quorum therefore closes
-//! connections gracefully, so that the client connects again through its load balancer or the `kubernetes` Service.
+//! These clients keep using a connection for as long as it is open. A server that has lost contact with the quorum
+//! therefore closes connections gracefully, so that the client reconnects through its load balancer or the `kubernetes`
+//! Service.
 //!
-//! An isolated server cannot tell whether the other servers have a quorum. It still accepts new connections and xDS streams,
-//! and serves them from its last state.
+//! An isolated server cannot know whether the other servers have a quorum. It still accepts new connections and xDS
+//! streams, and serves them from its last state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,18 +19,19 @@ use tokio_util::sync::CancellationToken;
 
 use crate::request::respond::Body;
 
-/// Younger connections are not closed after a 503. This bounds the TLS handshakes of a cluster without quorum.
+/// Minimum age of a connection that is closed after a 503 response. This limits the rate of TLS handshakes in a cluster
+/// without quorum.
 const MIN_CONNECTION_AGE: Duration = Duration::from_secs(10);
 /// How often an xDS stream checks for contact with the quorum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const XDS_SERVICE: &str = "/envoy.service.discovery.v3.AggregatedDiscoveryService/";
-/// Set by clients that leave an isolated server by themselves.
+/// Request header set by clients that fail over from an isolated server on their own.
 const CLIENT_FAILOVER: &str = "trireme-client-failover";
 
 /// The failover state of one connection.
 pub(super) struct Failover {
-    /// Returns whether this server has lost contact with the quorum.
-    is_lost: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Returns true if this server has lost contact with the quorum.
+    has_lost_quorum: Box<dyn Fn() -> bool + Send + Sync>,
     opened: Instant,
     /// Cancelled when the connection should be closed gracefully.
     pub close: CancellationToken,
@@ -37,13 +40,13 @@ pub(super) struct Failover {
 impl Failover {
     pub fn new(is_lost: impl Fn() -> bool + Send + Sync + 'static) -> Arc<Failover> {
         Arc::new(Failover {
-            is_lost: Box::new(is_lost),
+            has_lost_quorum: Box::new(is_lost),
             opened: Instant::now(),
             close: CancellationToken::new(),
         })
     }
 
-    /// Returns whether the request opens an xDS stream whose client depends on the server for failover.
+    /// Returns true if the request opens an xDS stream whose client depends on the server for failover.
     pub fn is_passive_xds<B>(request: &Request<B>) -> bool {
         request.uri().path().starts_with(XDS_SERVICE)
             && !request.headers().contains_key(CLIENT_FAILOVER)
@@ -52,7 +55,7 @@ impl Failover {
     pub fn apply(self: Arc<Self>, passive_xds: bool, response: Response<Body>) -> Response<Body> {
         if response.status() == StatusCode::SERVICE_UNAVAILABLE
             && self.opened.elapsed() >= MIN_CONNECTION_AGE
-            && (self.is_lost)()
+            && (self.has_lost_quorum)()
         {
             self.close.cancel();
         }
@@ -65,14 +68,15 @@ impl Failover {
     /// Completes when this server goes from having contact with the quorum to having none.
     async fn isolation(self: Arc<Self>) {
         for lost in [false, true] {
-            while (self.is_lost)() != lost {
+            while (self.has_lost_quorum)() != lost {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         }
         self.close.cancel();
     }
 
-    /// Ends a gRPC response with UNAVAILABLE on isolation. Its frames hold whole messages, so it can end after any of them.
+    /// Ends a gRPC response with `UNAVAILABLE` when this server loses contact with the quorum. Each body frame holds
+    /// whole messages, so the stream can end after any frame.
     fn end_on_isolation(self: Arc<Self>, body: Body) -> Body {
         let start = Some((body, Box::pin(self.isolation())));
         let frames = futures_util::stream::unfold(start, |state| async move {

@@ -70,12 +70,12 @@ mod tests {
 
     #[test]
     fn deletion_timestamp_marks_object_as_terminating() {
-        let is_leaving = |metadata: Value| {
+        let has_deletion_timestamp = |metadata: Value| {
             let object = json!({"metadata": metadata, "spec": {}});
             is_terminating(object.to_string().as_bytes()).unwrap()
         };
-        assert!(!is_leaving(json!({"name": "a"})));
-        assert!(is_leaving(
+        assert!(!has_deletion_timestamp(json!({"name": "a"})));
+        assert!(has_deletion_timestamp(
             json!({"deletionTimestamp": "2026-01-01T00:00:00Z"})
         ));
     }

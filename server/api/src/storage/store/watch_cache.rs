@@ -13,7 +13,7 @@ use super::{Store, prefix_range};
 const RELOAD_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) trait WatchCache: Send + 'static {
-    /// What the cache holds, for log messages.
+    /// Description of the cached objects, for log messages.
     const DESCRIPTION: &'static str;
 
     /// Rebuilds the cache from the current objects and returns the revision of the read.

@@ -41,7 +41,7 @@ fn add_tolerations(spec: &mut PodSpec) {
     if spec.host_network == Some(true) {
         tolerated.push(("node.kubernetes.io/network-unavailable", "NoSchedule"));
     }
-    let own = spec.tolerations.get_or_insert_default();
+    let tolerations = spec.tolerations.get_or_insert_default();
     for (key, effect) in tolerated {
         let toleration = Toleration {
             key: Some(key.to_owned()),
@@ -49,8 +49,8 @@ fn add_tolerations(spec: &mut PodSpec) {
             effect: Some(effect.to_owned()),
             ..Toleration::default()
         };
-        if !own.contains(&toleration) {
-            own.push(toleration);
+        if !tolerations.contains(&toleration) {
+            tolerations.push(toleration);
         }
     }
 }
@@ -65,8 +65,8 @@ pub(super) fn daemon_pod_spec(template: &PodTemplateSpec) -> PodSpec {
 /// Returns whether a pod with this spec should run on the node, and whether an existing one may keep running.
 pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool) {
     let name = node.metadata.name.as_deref();
-    let named = pod_spec.node_name.as_deref().filter(|it| !it.is_empty());
-    if named.is_some() && named != name || !allows_node(pod_spec, node) {
+    let fixed_node = pod_spec.node_name.as_deref().filter(|it| !it.is_empty());
+    if fixed_node.is_some() && fixed_node != name || !allows_node(pod_spec, node) {
         return (false, false);
     }
     let tolerations = pod_spec.tolerations.as_deref().unwrap_or_default();
@@ -74,12 +74,12 @@ pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool
         .spec
         .iter()
         .flat_map(|spec| spec.taints.iter().flatten());
-    let (mut runs, mut stays) = (true, true);
+    let (mut should_run, mut should_continue_running) = (true, true);
     for taint in taints.filter(|taint| !tolerations.iter().any(|it| tolerates(it, taint))) {
-        runs &= !matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
-        stays &= taint.effect != "NoExecute";
+        should_run &= !matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
+        should_continue_running &= taint.effect != "NoExecute";
     }
-    (runs, stays)
+    (should_run, should_continue_running)
 }
 
 /// Pins the pod to `node` by replacing its required node affinity. The node is already known to satisfy the template's
@@ -98,8 +98,8 @@ pub(super) fn pin_to_node(pod: &mut Pod, node: &str) {
         }]),
     };
     let affinity: &mut Affinity = spec.affinity.get_or_insert_default();
-    let of_nodes: &mut NodeAffinity = affinity.node_affinity.get_or_insert_default();
-    of_nodes.required_during_scheduling_ignored_during_execution = Some(NodeSelector {
+    let node_affinity: &mut NodeAffinity = affinity.node_affinity.get_or_insert_default();
+    node_affinity.required_during_scheduling_ignored_during_execution = Some(NodeSelector {
         node_selector_terms: vec![this],
     });
 }

@@ -57,8 +57,8 @@ pub(super) fn steps<'v>(
     steps
 }
 
-/// Deletes a node's terminated and duplicate pods. Returns true if there are none, so that the node can take part in a
-/// rolling update.
+/// Plans the deletion of a node's terminated and duplicate pods. Returns true if the node has no such pods, so that it
+/// can take part in a rolling update.
 fn cleanup_node<'v>(
     view: &View,
     placement: &NodePlacement<'v>,
@@ -67,7 +67,7 @@ fn cleanup_node<'v>(
     plan: &mut Plan,
 ) -> bool {
     let before = steps.deleted.len();
-    let mut waits = false;
+    let mut in_backoff = false;
     let mut alive = Vec::new();
     for &pod in placement.pods.iter().filter(|pod| !is_terminating(pod)) {
         if !matches!(phase_of(pod), "Failed" | "Succeeded") {
@@ -77,7 +77,7 @@ fn cleanup_node<'v>(
         let since = finished_at(pod).unwrap_or(view.now());
         let remaining = (since + FAILED_POD_BACKOFF).duration_since(view.now());
         if remaining.is_positive() {
-            waits = true;
+            in_backoff = true;
             plan.requeue(remaining);
         } else {
             steps
@@ -100,7 +100,7 @@ fn cleanup_node<'v>(
     steps
         .deleted
         .extend(surplus.into_iter().map(|pod| (pod, reason)));
-    steps.deleted.len() == before && !waits
+    steps.deleted.len() == before && !in_backoff
 }
 
 struct Bounds {

@@ -122,22 +122,23 @@ impl Rollout {
         let mut taken = 0;
         for member in &mut self.old {
             let unhealthy = (member.size() - member.available).max(0);
-            let cut = unhealthy.min(limit - taken);
-            if cut > 0 {
-                member.resize(member.size() - cut, &bounds);
-                taken += cut;
+            let reduction = unhealthy.min(limit - taken);
+            if reduction > 0 {
+                member.resize(member.size() - reduction, &bounds);
+                taken += reduction;
             }
         }
         let available: i32 = self.members().map(|it| it.available).sum();
-        // Available counts never exceed replica counts, so this also stays within `limit`.
+        // A ReplicaSet's available count never exceeds its replica count, so removing `spare` pods also stays within
+        // `limit`.
         let mut spare = available - min_available;
         for member in &mut self.old {
-            let cut = member.size().min(spare);
-            if cut > 0 {
-                member.resize(member.size() - cut, &bounds);
+            let reduction = member.size().min(spare);
+            if reduction > 0 {
+                member.resize(member.size() - reduction, &bounds);
                 member.available = member.available.min(member.size());
-                spare -= cut;
-                taken += cut;
+                spare -= reduction;
+                taken += reduction;
             }
         }
         taken > 0

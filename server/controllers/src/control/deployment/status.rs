@@ -237,7 +237,7 @@ fn sync_progress_condition(
     let existing_reason = existing.as_ref().and_then(|it| it.reason.as_deref());
     let (replicas, updated) = (count(new.replicas), count(new.updated_replicas));
     if replicas == updated && existing_reason == Some(COMPLETE) {
-        // The rollout is complete. Later pod failures do not count against it.
+        // The rollout is complete. Later pod failures do not restart the progress deadline.
         return None;
     }
     let complete = updated == bounds.replicas

@@ -91,7 +91,7 @@ fn ready(endpoints_by_ports: &mut DesiredEndpoints) -> impl Iterator<Item = &mut
     all.filter(|endpoint| is_ready(endpoint))
 }
 
-fn of_zone(name: &str) -> Option<Vec<ForZone>> {
+fn zone_hint(name: &str) -> Option<Vec<ForZone>> {
     Some(vec![ForZone {
         name: name.to_owned(),
     }])
@@ -111,7 +111,7 @@ pub(super) fn set_hints(
                 let node = endpoint.node_name.as_ref().filter(|_| nodes);
                 let hints = EndpointHints {
                     for_nodes: node.map(|name| vec![ForNode { name: name.clone() }]),
-                    for_zones: endpoint.zone.as_deref().and_then(of_zone),
+                    for_zones: endpoint.zone.as_deref().and_then(zone_hint),
                 };
                 endpoint.hints = Some(hints).filter(|it| *it != EndpointHints::default());
             }
@@ -158,19 +158,19 @@ fn set_proportional_hints(
     old: &BTreeMap<String, String>,
     endpoints_by_ports: &mut DesiredEndpoints,
 ) -> Result<(), String> {
-    let mut own = BTreeMap::new();
+    let mut home_zones = BTreeMap::new();
     for endpoint in ready(endpoints_by_ports) {
         let Some(zone) = endpoint.zone.clone() else {
             return Err("an endpoint's node has no zone label".to_owned());
         };
-        own.insert(identity(endpoint), zone);
+        home_zones.insert(identity(endpoint), zone);
     }
     let nodes: Vec<_> = view.nodes().filter_map(|node| weight_of(node)).collect();
-    let shares = zone_allocations(&nodes, own.len())?;
-    let zones = assign_zones(&shares, &own, old);
+    let shares = zone_allocations(&nodes, home_zones.len())?;
+    let zones = assign_zones(&shares, &home_zones, old);
     for endpoint in ready(endpoints_by_ports) {
         endpoint.hints = zones.get(&identity(endpoint)).map(|zone| EndpointHints {
-            for_zones: of_zone(zone),
+            for_zones: zone_hint(zone),
             for_nodes: None,
         });
     }
@@ -228,51 +228,51 @@ fn zone_allocations(
 /// changing one endpoint does not reassign others.
 fn assign_zones(
     shares: &BTreeMap<String, ZoneAllocation>,
-    own: &BTreeMap<String, String>,
+    home_zones: &BTreeMap<String, String>,
     old: &BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    let kept = own.iter().map(|(identity, zone)| {
+    let retained = home_zones.iter().map(|(identity, zone)| {
         let old = old.get(identity).filter(|zone| shares.contains_key(*zone));
         (identity.clone(), old.unwrap_or(zone).clone())
     });
-    let kept: BTreeMap<String, String> = kept.collect();
+    let retained: BTreeMap<String, String> = retained.collect();
     let in_zone = |zones: &BTreeMap<String, String>, zone: &str| {
         zones.values().filter(|other| *other == zone).count()
     };
     let fits = |(zone, share): (&String, &ZoneAllocation)| {
-        (share.min..=share.max).contains(&in_zone(&kept, zone))
+        (share.min..=share.max).contains(&in_zone(&retained, zone))
     };
-    let known = kept.values().all(|zone| shares.contains_key(zone));
+    let known = retained.values().all(|zone| shares.contains_key(zone));
     if known && shares.iter().all(fits) {
-        return kept;
+        return retained;
     }
-    let mut zones = own.clone();
+    let mut zones = home_zones.clone();
     // Each zone's surplus of endpoints. A negative value is a deficit.
     let mut surplus: BTreeMap<&str, f64> = BTreeMap::new();
     for (zone, share) in shares {
-        surplus.insert(zone, in_zone(own, zone) as f64 - share.desired);
+        surplus.insert(zone, in_zone(home_zones, zone) as f64 - share.desired);
     }
     loop {
         let by_surplus = |one: &(&&str, &f64), other: &(&&str, &f64)| one.1.total_cmp(other.1);
-        let (Some((giver, most)), Some((taker, least))) = (
+        let (Some((donor, most)), Some((recipient, least))) = (
             surplus.iter().max_by(by_surplus),
             surplus.iter().min_by(by_surplus),
         ) else {
             return zones;
         };
-        let (giver, most, taker, lack) = (*giver, *most, *taker, -*least);
+        let (donor, most, recipient, lack) = (*donor, *most, *recipient, -*least);
         if most < 0.5 || lack < 0.5 || (most < 1.0 && lack < 1.0) {
             return zones;
         }
         let lent = zones.iter_mut().find(|(identity, zone)| {
-            zone.as_str() == giver && own.get(*identity).map(String::as_str) == Some(giver)
+            zone.as_str() == donor && home_zones.get(*identity).map(String::as_str) == Some(donor)
         });
         let Some((_, zone)) = lent else {
             return zones;
         };
-        *zone = taker.to_owned();
-        surplus.insert(giver, most - 1.0);
-        surplus.insert(taker, 1.0 - lack);
+        *zone = recipient.to_owned();
+        surplus.insert(donor, most - 1.0);
+        surplus.insert(recipient, 1.0 - lack);
     }
 }
 

@@ -42,15 +42,15 @@ fn policy(type_: &str, value: i32) -> HPAScalingPolicy {
 impl ScaleLimiter<'_> {
     fn rules(&self, up: bool) -> HPAScalingRules {
         let behavior = self.behavior;
-        let given = match up {
+        let configured = match up {
             true => behavior.and_then(|it| it.scale_up.clone()),
             false => behavior.and_then(|it| it.scale_down.clone()),
         };
-        given.unwrap_or_else(|| {
-            let whole = policy("Percent", 100);
-            let few = up.then(|| policy("Pods", PODS_IN_PERIOD));
+        configured.unwrap_or_else(|| {
+            let percent_policy = policy("Percent", 100);
+            let pods_policy = up.then(|| policy("Pods", PODS_IN_PERIOD));
             HPAScalingRules {
-                policies: Some(few.into_iter().chain([whole]).collect()),
+                policies: Some(pods_policy.into_iter().chain([percent_policy]).collect()),
                 ..HPAScalingRules::default()
             }
         })
@@ -63,9 +63,9 @@ impl ScaleLimiter<'_> {
     /// Applies the stabilization windows: scales up only to the lowest recent recommendation, and down only to the
     /// highest.
     pub fn stabilize(&self, desired: i32) -> Recommendation {
-        let window = |up: bool, otherwise: i32| {
-            let given = self.rules(up).stabilization_window_seconds;
-            self.ago(given.unwrap_or(otherwise))
+        let window = |up: bool, default_seconds: i32| {
+            let configured = self.rules(up).stabilization_window_seconds;
+            self.ago(configured.unwrap_or(default_seconds))
         };
         let recent = self.history.recommendations_after(window(true, 0));
         let lowest = recent.fold(desired, i32::min);
@@ -103,7 +103,7 @@ impl ScaleLimiter<'_> {
         };
         if desired > self.current {
             let limit = self.limit(true).max(self.current);
-            let (most, reason, message) = match self.max_replicas > limit {
+            let (upper_bound, reason, message) = match self.max_replicas > limit {
                 true => (
                     limit,
                     "ScaleUpLimit",
@@ -115,12 +115,12 @@ impl ScaleLimiter<'_> {
                     "the desired replica count is more than the maximum replica count",
                 ),
             };
-            if desired > most {
-                return size(most, reason, message);
+            if desired > upper_bound {
+                return size(upper_bound, reason, message);
             }
         } else if desired < self.current {
             let limit = self.limit(false).min(self.current);
-            let (least, reason, message) = match self.min_replicas < limit {
+            let (lower_bound, reason, message) = match self.min_replicas < limit {
                 true => (
                     limit,
                     "ScaleDownLimit",
@@ -132,8 +132,8 @@ impl ScaleLimiter<'_> {
                     "the desired replica count is less than the minimum replica count",
                 ),
             };
-            if desired < least {
-                return size(least, reason, message);
+            if desired < lower_bound {
+                return size(lower_bound, reason, message);
             }
         }
         size(

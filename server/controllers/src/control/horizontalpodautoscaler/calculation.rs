@@ -112,13 +112,13 @@ impl Calculation {
         resource: &str,
         status: impl FnOnce(MetricValueStatus) -> MetricStatus,
     ) -> Proposal {
-        let what = match self.utilization {
+        let measure = match self.utilization {
             Some(_) => "utilization (percentage of request)",
             None => "usage",
         };
         Proposal {
             replicas: self.replicas,
-            metric: format!("{resource} resource {what}"),
+            metric: format!("{resource} resource {measure}"),
             status: status(MetricValueStatus {
                 average_utilization: self.utilization,
                 average_value: Some(RawQuantity(Quantity::from_milli(self.average).to_string())),
@@ -176,7 +176,7 @@ fn calculate_for_resource(
     target: &MetricTarget,
 ) -> Result<Calculation, String> {
     let average = target.average_value.as_ref().and_then(milli);
-    let what = if average.is_some() {
+    let measure = if average.is_some() {
         "usage"
     } else {
         "utilization"
@@ -193,7 +193,7 @@ fn calculate_for_resource(
         };
         calculate_replicas(context, used, &groups, &desired)
     };
-    found().map_err(|error| format!("failed to get {resource} {what}: {error}"))
+    found().map_err(|error| format!("failed to get {resource} {measure}: {error}"))
 }
 
 /// Pods grouped by readiness and by whether they have metrics.
@@ -332,9 +332,9 @@ pub(super) fn within_tolerance(
     behavior: Option<&HorizontalPodAutoscalerBehavior>,
 ) -> bool {
     let tolerance = |rules: Option<&HPAScalingRules>| {
-        let given = rules.and_then(|rules| rules.tolerance.as_ref());
-        let given = given.and_then(|it| Quantity::parse(&it.0).ok());
-        given.map_or(DEFAULT_TOLERANCE, |it| it.nanos() as f64 / 1e9)
+        let configured = rules.and_then(|rules| rules.tolerance.as_ref());
+        let configured = configured.and_then(|it| Quantity::parse(&it.0).ok());
+        configured.map_or(DEFAULT_TOLERANCE, |it| it.nanos() as f64 / 1e9)
     };
     let below = tolerance(behavior.and_then(|it| it.scale_down.as_ref()));
     let above = tolerance(behavior.and_then(|it| it.scale_up.as_ref()));
@@ -435,7 +435,8 @@ mod tests {
 
     #[test]
     fn missing_and_unready_pods_dampen_scaling() {
-        // Such pods are assumed to use nothing when scaling up, and their full request when scaling down.
+        // Pods without metrics are assumed to use nothing when scaling up, and their full request when scaling down.
+        // Unready pods count only when scaling up.
         assert_eq!(replicas_for(&[100, 100], 1, 0, 3), 4);
         assert_eq!(replicas_for(&[100, 100], 0, 1, 3), 4);
         assert_eq!(replicas_for(&[60, 60], 0, 2, 4), 4);

@@ -1,5 +1,5 @@
-//! Custom and external metrics for the HPA: the `Pods`, `Object` and `External` metric sources. Metrics adapters serve
-//! them. The code that feeds the view sends the adapters the queries from [`metric_queries`].
+//! Custom and external metrics for the HPA: the `Pods`, `Object` and `External` metric sources, which metrics adapters
+//! serve. The server sends the queries from [`metric_queries`] to the adapters and stores the responses in the view.
 
 use std::collections::BTreeSet;
 
@@ -129,10 +129,10 @@ pub(super) fn metric_values(
     })
 }
 
-fn failed(reason: &'static str, what: &'static str) -> impl Fn(String) -> Failure {
+fn failed(reason: &'static str, source_type: &'static str) -> impl Fn(String) -> Failure {
     move |error| Failure {
         reason,
-        message: format!("failed to get {what} metric value: {error}"),
+        message: format!("failed to get {source_type} metric value: {error}"),
     }
 }
 
@@ -201,8 +201,8 @@ fn raw(milli: i64) -> RawQuantity {
     RawQuantity(Quantity::from_milli(milli).to_string())
 }
 
-fn positive_target(given: Option<&RawQuantity>) -> Option<i64> {
-    given
+fn positive_target(quantity: Option<&RawQuantity>) -> Option<i64> {
+    quantity
         .and_then(milli)
         .filter(|target_value| *target_value > 0)
 }

@@ -11,8 +11,8 @@ use crate::pod::{finished_at, phase_of};
 const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(600);
 
-/// Pod annotation with the number of earlier failures of its index that count against `backoffLimitPerIndex`.
-/// `IGNORED_FAILURE_COUNT_ANNOTATION` has those that the pod failure policy ignored.
+/// Pod annotation with the number of earlier failures of the pod's index that count against `backoffLimitPerIndex`.
+/// `IGNORED_FAILURE_COUNT_ANNOTATION` counts the failures that the pod failure policy ignored.
 pub(super) const FAILURE_COUNT_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
 pub(super) const IGNORED_FAILURE_COUNT_ANNOTATION: &str =
     "batch.kubernetes.io/job-index-ignored-failure-count";

@@ -149,11 +149,11 @@ fn matching_success_rule(spec: &JobSpec, succeeded: &Indexes) -> Option<usize> {
                 .succeeded_count
                 .is_some_and(|count| succeeded.count() >= count.into());
         };
-        let named = Indexes::parse_lenient(text, completions);
-        let open = succeeded
+        let rule_indexes = Indexes::parse_lenient(text, completions);
+        let outstanding = succeeded
             .missing(completions)
-            .filter(|it| named.contains(*it));
-        let met = named.count() - open.count() as i64;
-        met >= rule.succeeded_count.map_or(named.count(), i64::from)
+            .filter(|it| rule_indexes.contains(*it));
+        let met = rule_indexes.count() - outstanding.count() as i64;
+        met >= rule.succeeded_count.map_or(rule_indexes.count(), i64::from)
     })
 }

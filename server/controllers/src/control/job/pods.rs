@@ -105,22 +105,23 @@ fn desired_active(spec: &JobSpec, tally: &Tally<'_>) -> usize {
     usize::try_from(desired).unwrap_or(0)
 }
 
-/// Returns the pods to delete: all those with a duplicate or invalid index, then others until there are `least`.
+/// Returns the pods to delete: all pods with a duplicate or invalid index, plus further pods until there are at least
+/// `min_count`.
 fn excess_pods<'v>(
     view: &View,
     parent: &Parent<'_>,
     spec: &JobSpec,
     tally: &Tally<'v>,
-    least: usize,
+    min_count: usize,
 ) -> Vec<&'v Arc<Pod>> {
     let (mut surplus, mut rest) = (Vec::new(), tally.active.clone());
     if is_indexed(spec) {
-        let mut taken = BTreeSet::new();
+        let mut used_indexes = BTreeSet::new();
         (rest, surplus) = rest
             .into_iter()
-            .partition(|pod| index_of(pod, spec).is_some_and(|index| taken.insert(index)));
+            .partition(|pod| index_of(pod, spec).is_some_and(|index| used_indexes.insert(index)));
     }
-    let more = least.saturating_sub(surplus.len());
+    let more = min_count.saturating_sub(surplus.len());
     if more > 0 {
         surplus.extend(pods_to_delete(view, parent.metadata, rest, more));
     }
@@ -135,18 +136,18 @@ fn pending_indexes(
     count: usize,
     plan: &mut Plan,
 ) -> Vec<i64> {
-    let mut taken = tally.succeeded_indexes.clone();
+    let mut used_indexes = tally.succeeded_indexes.clone();
     if let Some(failed_indexes) = &tally.failed_indexes {
-        taken.extend(failed_indexes);
+        used_indexes.extend(failed_indexes);
     }
     let mut busy: Vec<&Arc<Pod>> = tally.active.clone();
     if replaces_failed_only(spec) {
         busy.extend(&tally.terminating);
     }
     for index in busy.into_iter().filter_map(|pod| index_of(pod, spec)) {
-        taken.insert(index);
+        used_indexes.insert(index);
     }
-    let first = taken.missing(spec.completions.unwrap_or(0).into());
+    let first = used_indexes.missing(spec.completions.unwrap_or(0).into());
     let mut due = Vec::new();
     for index in first.take(count) {
         let last = tally.last_failures.get(&index);
@@ -193,10 +194,12 @@ fn set_completion_index(
             );
         }
     }
-    let Some(own) = pod.spec.as_mut() else { return };
-    own.hostname = Some(format!("{job}-{index}"));
-    let init = own.init_containers.iter_mut().flatten();
-    for container in init.chain(&mut own.containers) {
+    let Some(pod_spec) = pod.spec.as_mut() else {
+        return;
+    };
+    pod_spec.hostname = Some(format!("{job}-{index}"));
+    let init = pod_spec.init_containers.iter_mut().flatten();
+    for container in init.chain(&mut pod_spec.containers) {
         let variables = container.env.get_or_insert_default();
         if variables.iter().any(|it| it.name == INDEX_VARIABLE) {
             continue;

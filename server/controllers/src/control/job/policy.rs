@@ -35,12 +35,12 @@ pub(super) fn evaluate(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<Str
                 .next()
                 .map(|condition| format!("Pod {key} has condition {}", condition.type_))
         };
-        let Some(what) = matched else { continue };
+        let Some(cause) = matched else { continue };
         return match rule.action.as_str() {
             "Ignore" => (Some(Action::Ignore), None),
             "FailIndex" => (Some(Action::FailIndex), None),
             "FailJob" => {
-                let message = format!("{what} matching FailJob rule at index {number}");
+                let message = format!("{cause} matching FailJob rule at index {number}");
                 (Some(Action::FailJob), Some(message))
             }
             _ => (Some(Action::Count), None),
@@ -57,8 +57,8 @@ fn match_exit_codes<'a>(
     let status = pod.status.as_ref()?;
     let ended = |container: &'a ContainerStatus| {
         let code = container.state.as_ref()?.terminated.as_ref()?.exit_code;
-        let named = codes.container_name.as_ref();
-        let name_matches = named.is_none_or(|name| *name == container.name);
+        let required_name = codes.container_name.as_ref();
+        let name_matches = required_name.is_none_or(|name| *name == container.name);
         let listed = codes.values.contains(&code);
         let matches = match codes.operator.as_str() {
             "In" => listed,

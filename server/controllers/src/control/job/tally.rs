@@ -64,7 +64,7 @@ impl<'v> Tally<'v> {
         let completions = i64::from(spec.completions.unwrap_or(0));
         let is_finishing = is_condition_true(&old, "FailureTarget")
             || is_condition_true(&old, "SuccessCriteriaMet");
-        let known = |text: Option<&String>| {
+        let parse_indexes = |text: Option<&String>| {
             text.map_or_else(Indexes::default, |text| {
                 Indexes::parse_lenient(text, completions)
             })
@@ -82,7 +82,7 @@ impl<'v> Tally<'v> {
                 .collect(),
             pods: pods.to_vec(),
             counted: Vec::new(),
-            succeeded_indexes: known(old.completed_indexes.as_ref()),
+            succeeded_indexes: parse_indexes(old.completed_indexes.as_ref()),
             failed_indexes: None,
             last_failures: BTreeMap::new(),
             fatal: None,
@@ -101,7 +101,12 @@ impl<'v> Tally<'v> {
         if spec.backoff_limit_per_index.is_some() {
             let failed = tracked.iter().copied().filter(|pod| has_failed(pod));
             let failed: Vec<&Arc<Pod>> = failed.collect();
-            tally.count_indexes(spec, known(old.failed_indexes.as_ref()), &tracked, &failed);
+            tally.count_indexes(
+                spec,
+                parse_indexes(old.failed_indexes.as_ref()),
+                &tracked,
+                &failed,
+            );
         }
         for pod in tracked {
             let has_succeeded = phase_of(pod) == "Succeeded";

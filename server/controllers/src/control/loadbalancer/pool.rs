@@ -1,8 +1,8 @@
 //! Allocates a `LoadBalancer` Service's IP from the address pools.
 //!
-//! Services that are pending at the same time each pick a different IP, so they need not wait for each other. If two
-//! still pick the same IP from views of different age, the API server accepts only one: each IP is a separate key in
-//! the store, written together with the status that names it.
+//! Services that are pending at the same time each pick a different IP, so they need not wait for each other. If a
+//! stale view still makes two Services pick the same IP, the API server accepts only one of them: each IP is a separate
+//! key in the store, written in the same transaction as the Service status that lists it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -58,13 +58,13 @@ pub(super) fn uses_pool(view: &View, service: &Service) -> bool {
     if metallb::requested_pool(service).is_some() || !accepts_any_address(service) {
         return true;
     }
-    let held = metallb::allocated_ips_typed(service);
-    if held.is_empty() && !ingress_ips(service).is_empty() {
+    let allocated = metallb::allocated_ips_typed(service);
+    if allocated.is_empty() && !ingress_ips(service).is_empty() {
         return false;
     }
     pools(view, service)
         .iter()
-        .any(|pool| pool.auto_assigns() || held.iter().any(|address| pool.contains(*address)))
+        .any(|pool| pool.auto_assigns() || allocated.iter().any(|address| pool.contains(*address)))
 }
 
 pub(super) fn allocate(view: &View, key: &ObjectKey, service: &Service) -> Allocation {
@@ -97,24 +97,24 @@ fn choose<'a>(
             }
         }
         None if requested.is_empty() => {
-            let held = metallb::allocated_ips_typed(service);
+            let allocated = metallb::allocated_ips_typed(service);
             pools.retain(|pool| {
-                pool.auto_assigns() || held.iter().any(|address| pool.contains(*address))
+                pool.auto_assigns() || allocated.iter().any(|address| pool.contains(*address))
             });
         }
         None => {}
     }
-    let taken = addresses_in_use(view, key);
-    let of = |address: IpAddr| pools.iter().copied().find(|pool| pool.contains(address));
+    let in_use = addresses_in_use(view, key);
+    let pool_of = |address: IpAddr| pools.iter().copied().find(|pool| pool.contains(address));
     match requested[..] {
         [] => {}
         [IpAddr::V4(address)] => {
-            let Some(pool) = of(address.into()) else {
+            let Some(pool) = pool_of(address.into()) else {
                 return Err(format!(
                     "no address pool that applies to this Service contains {address}"
                 ));
             };
-            return match taken.get(&IpAddr::V4(address)) {
+            return match in_use.get(&IpAddr::V4(address)) {
                 Some(owner) => Err(format!("{address} is already in use by {owner}")),
                 None => Ok((address, pool)),
             };
@@ -122,35 +122,35 @@ fn choose<'a>(
         _ => return Err("only a single IPv4 address can be requested".to_owned()),
     }
     for address in metallb::allocated_ips_typed(service) {
-        if let IpAddr::V4(held) = address
-            && let Some(pool) = of(address)
-            && !taken.contains_key(&address)
+        if let IpAddr::V4(allocated) = address
+            && let Some(pool) = pool_of(address)
+            && !in_use.contains_key(&address)
         {
-            return Ok((held, pool));
+            return Ok((allocated, pool));
         }
     }
     let before = waiting_before(view, key, service);
-    let chosen = free_addresses(&pools, &taken).nth(before);
-    let chosen = chosen.or_else(|| free_addresses(&pools, &taken).next());
+    let chosen = free_addresses(&pools, &in_use).nth(before);
+    let chosen = chosen.or_else(|| free_addresses(&pools, &in_use).next());
     chosen.ok_or_else(|| "the address pools that apply to this Service are exhausted".to_owned())
 }
 
 fn free_addresses<'a, 'b>(
     pools: &'b [&'a IpAddressPool],
-    taken: &'b BTreeMap<IpAddr, String>,
+    in_use: &'b BTreeMap<IpAddr, String>,
 ) -> impl Iterator<Item = (Ipv4Addr, &'a IpAddressPool)> {
     let all = pools.iter().copied();
     let all = all.flat_map(|pool| pool.addresses().map(move |address| (address, pool)));
-    all.filter(move |(address, _)| !taken.contains_key(&IpAddr::V4(*address)))
+    all.filter(move |(address, _)| !in_use.contains_key(&IpAddr::V4(*address)))
 }
 
 /// Returns the IPs in use by other Services and by nodes, each with a description of its owner.
 fn addresses_in_use(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
-    let mut taken = BTreeMap::new();
+    let mut in_use = BTreeMap::new();
     for (other, service) in &view.objects.services {
         if other != key {
-            let held = metallb::allocated_ips_typed(service).into_iter();
-            taken.extend(held.map(|address| (address, format!("service {other}"))));
+            let allocated = metallb::allocated_ips_typed(service).into_iter();
+            in_use.extend(allocated.map(|address| (address, format!("service {other}"))));
         }
     }
     for node in view.nodes() {
@@ -158,9 +158,9 @@ fn addresses_in_use(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
         let addresses = node.status.iter();
         let addresses = addresses.flat_map(|status| status.addresses.iter().flatten());
         let addresses = addresses.filter_map(|it| it.address.parse::<IpAddr>().ok());
-        taken.extend(addresses.map(|address| (address, format!("node {name}"))));
+        in_use.extend(addresses.map(|address| (address, format!("node {name}"))));
     }
-    taken
+    in_use
 }
 
 /// Returns the number of older Services that are also waiting for an IP.
@@ -169,7 +169,7 @@ fn waiting_before(view: &View, key: &ObjectKey, service: &Service) -> usize {
         let created = service.metadata.creation_timestamp.as_ref();
         (created.map(|at| at.0), key.clone())
     };
-    let own = age(key, service);
+    let service_age = age(key, service);
     let waits = |service: &Service| {
         is_load_balancer(service)
             && !has_other_class(service)
@@ -180,6 +180,6 @@ fn waiting_before(view: &View, key: &ObjectKey, service: &Service) -> usize {
     };
     let others = view.objects.services.iter();
     others
-        .filter(|(other, service)| age(other, service) < own && waits(service))
+        .filter(|(other, service)| age(other, service) < service_age && waits(service))
         .count()
 }

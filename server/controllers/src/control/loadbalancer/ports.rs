@@ -46,7 +46,7 @@ pub(super) fn claim(view: &View, service: &Service) -> Option<PortClaim> {
 
 /// Returns an error message if another Service takes precedence on one of this Service's ports.
 pub(super) fn find_conflict(view: &View, service: &Service) -> Option<String> {
-    let own = claim(view, service)?;
+    let own_claim = claim(view, service)?;
     let rank = |claim: &PortClaim, service: &Service| {
         let created = service.metadata.creation_timestamp.as_ref().map(|at| at.0);
         (
@@ -55,10 +55,10 @@ pub(super) fn find_conflict(view: &View, service: &Service) -> Option<String> {
             ObjectKey::of(&service.metadata),
         )
     };
-    let own_rank = rank(&own, service);
+    let own_rank = rank(&own_claim, service);
     view.objects.services.iter().find_map(|(key, other)| {
         let claim = claim(view, other)?;
-        let (port, protocol) = own.ports.intersection(&claim.ports).next()?;
+        let (port, protocol) = own_claim.ports.intersection(&claim.ports).next()?;
         (rank(&claim, other) < own_rank).then(|| {
             format!("port {port}/{protocol} on the nodes is already used by service {key}")
         })

@@ -78,10 +78,10 @@ impl RemainingContent {
     }
 
     fn desired_conditions(&self) -> [(&'static str, bool, &'static str, String); 5] {
-        let counted = |counts: &BTreeMap<String, usize>, what: &str| {
+        let counted = |counts: &BTreeMap<String, usize>, connector: &str| {
             let parts: Vec<String> = counts
                 .iter()
-                .map(|(name, count)| format!("{name} {what} {count} resource instances"))
+                .map(|(name, count)| format!("{name} {connector} {count} resource instances"))
                 .collect();
             parts.join(", ")
         };

@@ -49,7 +49,7 @@ impl Disruption {
         eviction_delay: SignedDuration::ZERO,
         zone_disrupted: false,
     };
-    /// No node sends heartbeats. Zones are irrelevant in this state.
+    /// The state in which no node sends heartbeats. Zones are irrelevant in this state.
     const FULL: Disruption = Disruption {
         full_disruption: true,
         ..Disruption::NONE

@@ -31,10 +31,10 @@ pub(super) fn new_pod(
     labels.insert(POD_NAME_LABEL.to_owned(), name.clone());
     labels.insert(INDEX_LABEL.to_owned(), index.to_string());
     labels.insert(HASH_LABEL.to_owned(), revision.name.clone());
-    if let Some(own) = pod.spec.as_mut() {
-        own.hostname = Some(name.clone());
-        own.subdomain = spec.service_name.clone().filter(|it| !it.is_empty());
-        let volumes = own.volumes.get_or_insert_default();
+    if let Some(pod_spec) = pod.spec.as_mut() {
+        pod_spec.hostname = Some(name.clone());
+        pod_spec.subdomain = spec.service_name.clone().filter(|it| !it.is_empty());
+        let volumes = pod_spec.volumes.get_or_insert_default();
         for template in templates(spec) {
             volumes.retain(|volume| volume.name != template);
             volumes.push(Volume {
@@ -47,7 +47,7 @@ pub(super) fn new_pod(
             });
         }
         if volumes.is_empty() {
-            own.volumes = None;
+            pod_spec.volumes = None;
         }
     }
     pod.metadata.name = Some(name);

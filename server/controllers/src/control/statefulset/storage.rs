@@ -37,8 +37,9 @@ fn generates_claim(set: &StatefulSet, claim: &str) -> bool {
     spec.is_some_and(|spec| templates(spec).any(|it| index_after(it).is_some()))
 }
 
-/// Returns the StatefulSets to reconcile when a PVC is deleted or recreated, which may unblock a pod. Also covers a
-/// change of owners: a former leader's late write could otherwise get the PVC deleted with the wrong owner.
+/// Returns the StatefulSets to reconcile when a PVC is deleted or recreated, which may unblock a pod, or when its owner
+/// references change. A former leader's delayed write could set the wrong owner, and the garbage collector would then
+/// delete the PVC with that owner.
 pub(super) fn sets_for_claim(
     view: &View,
     before: Option<&Object>,
@@ -93,21 +94,21 @@ pub(super) fn create_missing_claims(
     let (delete_with_set, _) = deletion_policy(spec);
     let owners = delete_with_set.then(|| vec![owner(parent.kind, parent.metadata)]);
     for template in spec.volume_claim_templates.iter().flatten() {
-        let of_template = &template.metadata;
-        let name = of_template.name.as_deref().unwrap_or_default();
+        let template_metadata = &template.metadata;
+        let name = template_metadata.name.as_deref().unwrap_or_default();
         let name = claim_name(name, parent.name(), index);
         let key = ObjectKey::new(parent.namespace(), name.clone());
         if view.objects.persistent_volume_claims.contains_key(&key) {
             continue;
         }
-        let mut labels = of_template.labels.clone().unwrap_or_default();
+        let mut labels = template_metadata.labels.clone().unwrap_or_default();
         labels.extend(spec.selector.match_labels.clone().unwrap_or_default());
         let claim = PersistentVolumeClaim {
             metadata: ObjectMeta {
                 name: Some(name.clone()),
                 namespace: Some(key.namespace.clone()),
                 labels: Some(labels),
-                annotations: of_template.annotations.clone(),
+                annotations: template_metadata.annotations.clone(),
                 owner_references: owners.clone(),
                 ..ObjectMeta::default()
             },
@@ -171,7 +172,7 @@ pub(super) fn update_claim_owners(
     } else {
         None
     };
-    let ours = [parent.metadata.uid.as_ref(), pod.metadata.uid.as_ref()];
+    let managed_uids = [parent.metadata.uid.as_ref(), pod.metadata.uid.as_ref()];
     let mut writes = Vec::new();
     for template in templates(spec) {
         let name = claim_name(template, parent.name(), index);
@@ -181,7 +182,7 @@ pub(super) fn update_claim_owners(
         };
         let existing = claim.metadata.owner_references.clone().unwrap_or_default();
         let mut owners = existing.clone();
-        owners.retain(|owner| !ours.contains(&Some(&owner.uid)));
+        owners.retain(|owner| !managed_uids.contains(&Some(&owner.uid)));
         owners.extend(desired.clone());
         if owners != existing {
             let reason =

@@ -35,8 +35,8 @@ pub(super) fn reconcile(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &
 }
 
 fn volume_name(claim: &PersistentVolumeClaim) -> &str {
-    let named = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
-    named.unwrap_or_default()
+    let name = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
+    name.unwrap_or_default()
 }
 
 pub(super) fn normal(
@@ -80,7 +80,8 @@ pub(super) fn patch(claim: &PersistentVolumeClaim, mut patch: Value) -> Action {
 fn bind_matching_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
     let class = class_of(view, claim);
     let is_delayed = class.is_some_and(|class| waits_for_consumer(class));
-    // With `WaitForFirstConsumer`, the pod's node determines the PV, so bind only one that the scheduler has reserved.
+    // With `WaitForFirstConsumer`, the pod's node determines the PV, so bind only a PV that the scheduler has reserved
+    // for this PVC.
     let found = candidates(view, claim)
         .into_iter()
         .find(|volume| !is_delayed || is_reserved_for_claim(volume, claim));
@@ -126,7 +127,7 @@ fn report_no_class(claim: &PersistentVolumeClaim, plan: &mut Plan) {
     record_event(normal(claim, "FailedBinding", message), plan);
 }
 
-/// Reconciles an unbound PVC that names a specific PV.
+/// Reconciles an unbound PVC whose `spec.volumeName` requests a specific PV.
 fn bind_named_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, name: &str, plan: &mut Plan) {
     let Some(volume) = view.volume(name) else {
         let message = format!("persistentvolume {name:?} not found");
@@ -176,13 +177,13 @@ fn sync_bound_claim(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut 
     }
     let Some(volume) = view.volume(name) else {
         let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
-        let gone = Absent {
+        let absent = Absent {
             kind: kinds::PERSISTENT_VOLUME.clone(),
             namespace: String::new(),
             name: name.to_owned(),
             uid: String::new(),
         };
-        return mark_lost(claim, "ClaimLost", message, Some(gone), plan);
+        return mark_lost(claim, "ClaimLost", message, Some(absent), plan);
     };
     match reserved_uid(volume) {
         None => {
@@ -234,7 +235,7 @@ fn mark_lost(
     claim: &PersistentVolumeClaim,
     reason: &'static str,
     message: &str,
-    gone: Option<Absent>,
+    absent: Option<Absent>,
     plan: &mut Plan,
 ) {
     let mut updated = claim.clone();
@@ -252,6 +253,6 @@ fn mark_lost(
     plan.push(
         Intent::new(NAME, message, action)
             .with_event(warning(claim, reason, message))
-            .provided_absent(gone.into_iter().collect()),
+            .provided_absent(absent.into_iter().collect()),
     );
 }

@@ -26,26 +26,26 @@ pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut 
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let Some(claim) = claim else {
         // The view may not contain the PVC yet, and reclaiming is irreversible, so make its absence a precondition.
-        let gone = Absent {
+        let absent = Absent {
             kind: kinds::PERSISTENT_VOLUME_CLAIM.clone(),
             namespace: key.namespace,
             name: key.name,
             uid: uid.to_owned(),
         };
-        release(view, volume, Some(gone), plan);
+        release(view, volume, Some(absent), plan);
         return finalize_if_node_deleted(view, volume, plan);
     };
     match volume_name(claim) {
         // The PVC side completes the binding next.
         "" => {}
-        wanted if wanted == name => set_phase(view, volume, "Bound", None, plan),
+        bound_name if bound_name == name => set_phase(view, volume, "Bound", None, plan),
         _ => unbind(view, volume, plan),
     }
 }
 
 fn volume_name(claim: &PersistentVolumeClaim) -> &str {
-    let named = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
-    named.unwrap_or_default()
+    let name = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
+    name.unwrap_or_default()
 }
 
 fn reclaim_policy(volume: &PersistentVolume) -> &str {
@@ -91,7 +91,7 @@ fn set_phase(
 }
 
 /// Handles a PV without a PVC: marks it `Released` first, and then applies its reclaim policy.
-fn release(view: &View, volume: &PersistentVolume, gone: Option<Absent>, plan: &mut Plan) {
+fn release(view: &View, volume: &PersistentVolume, absent: Option<Absent>, plan: &mut Plan) {
     let before = plan.intents.len();
     if !matches!(phase_of(volume), "Released" | "Failed") {
         set_phase(view, volume, "Released", None, plan);
@@ -99,7 +99,7 @@ fn release(view: &View, volume: &PersistentVolume, gone: Option<Absent>, plan: &
         reclaim(view, volume, plan);
     }
     for intent in &mut plan.intents[before..] {
-        intent.absent.extend(gone.clone());
+        intent.absent.extend(absent.clone());
     }
 }
 

@@ -34,8 +34,9 @@ struct ResolvedPick<'a> {
     device: &'a DeviceEntry,
 }
 
-/// Allocates the pod's devices on a node and reserves them for the rest of the plan. Returns the writes needed before
-/// the pod can be bound, which are empty while it waits for a driver, or `None` if its claims are ready.
+/// Allocates the pod's devices on a node and reserves them for the rest of the plan. Returns `None` if the pod's claims
+/// are ready. Otherwise returns the writes needed before the pod can be bound, which are empty while the pod waits for
+/// a driver.
 pub(in crate::scheduler) fn allocate(
     cluster: &mut Cluster<'_>,
     pod: &Pod,
@@ -48,7 +49,7 @@ pub(in crate::scheduler) fn allocate(
     let Ok((pod_requests, picks)) = claims.allocate_on(state) else {
         return Some(Vec::new());
     };
-    let (mut intents, mut taken, mut waits) = (Vec::new(), Vec::new(), false);
+    let (mut intents, mut allocated, mut waits) = (Vec::new(), Vec::new(), false);
     for (number, claim) in pod_requests.claims.iter().enumerate() {
         if is_reserved_for(claim, pod) {
             waits |= binding::pending_condition(claim).is_some();
@@ -63,11 +64,11 @@ pub(in crate::scheduler) fn allocate(
                 .map(|pick| ResolvedPick {
                     pick,
                     request: &pod_requests.requests[pick.request].alternatives[pick.alternative],
-                    device: &claims.inventory.offers[pick.device],
+                    device: &claims.inventory.pool_devices[pick.device],
                 })
                 .collect();
             let results: Vec<_> = resolved.iter().map(|it| result(claim, it)).collect();
-            taken.extend(
+            allocated.extend(
                 resolved
                     .iter()
                     .map(|it| it.pick.device)
@@ -112,11 +113,11 @@ pub(in crate::scheduler) fn allocate(
         waits = true;
     }
     // Drop this reference first, or `Rc::make_mut` would clone the whole state.
-    drop(claims.stock);
-    for (device, result) in taken {
-        Rc::make_mut(&mut cluster.devices.stock).take(
+    drop(claims.availability);
+    for (device, result) in allocated {
+        Rc::make_mut(&mut cluster.devices.availability).record_allocation(
             device,
-            &claims.inventory.offers[device],
+            &claims.inventory.pool_devices[device],
             &result,
         );
     }
@@ -142,12 +143,12 @@ fn next_write(
                 .then(|| dra::set_finalizer(stored, true))?
         }
         Some(_) => {
-            event = binding::pending_condition(planned).map(|what| {
+            event = binding::pending_condition(planned).map(|condition| {
                 EventRecord::normal(
                     kinds::POD,
                     &pod.metadata,
                     "BindingConditionsPending",
-                    format!("waiting for {what} on node {node}"),
+                    format!("waiting for {condition} on node {node}"),
                 )
             });
             dra::write_status(planned)
@@ -210,28 +211,28 @@ fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
 fn result(claim: &ResourceClaim, resolved: &ResolvedPick<'_>) -> DeviceRequestAllocationResult {
     let ResolvedPick {
         pick,
-        request: wish,
-        device: offer,
+        request: alternative,
+        device: entry,
     } = resolved;
-    let (device, (driver, pool)) = (offer.device(), offer.slice.pool());
-    let share = offer
+    let (device, (driver, pool)) = (entry.device(), entry.slice.pool());
+    let share = entry
         .capacities()
         .zip(&pick.share)
         .map(|((_, (name, _)), (_, amount))| (name.clone(), Raw(amount.to_string())));
     let version = (&claim.metadata.uid, &claim.metadata.resource_version);
     DeviceRequestAllocationResult {
-        admin_access: wish.is_admin().then_some(true),
+        admin_access: alternative.is_admin().then_some(true),
         binding_conditions: device.binding_conditions.clone(),
         binding_failure_conditions: device.binding_failure_conditions.clone(),
         consumed_capacity: (!pick.share.is_empty()).then(|| share.collect()),
-        share_id: offer
+        share_id: entry
             .is_shared()
-            .then(|| uuid(&format!("{version:?} {} {}", wish.name, pick.device))),
+            .then(|| uuid(&format!("{version:?} {} {}", alternative.name, pick.device))),
         device: device.name.clone(),
         driver,
         pool,
-        request: wish.name.clone(),
-        tolerations: wish.spec.tolerations.clone(),
+        request: alternative.name.clone(),
+        tolerations: alternative.spec.tolerations.clone(),
     }
 }
 
@@ -252,21 +253,27 @@ fn config(
     let mut alternatives: Vec<&Alternative> = resolved.iter().map(|it| it.request).collect();
     alternatives.dedup_by(|one, other| one.name == other.name);
     let (mut all, mut classes) = (Vec::new(), BTreeSet::new());
-    for wish in alternatives
+    for alternative in alternatives
         .iter()
         .filter(|it| classes.insert(&it.spec.device_class_name))
     {
         let of_class = alternatives
             .iter()
-            .filter(|it| Arc::ptr_eq(&it.class, &wish.class));
+            .filter(|it| Arc::ptr_eq(&it.class, &alternative.class));
         let names: Vec<String> = of_class.map(|it| it.name.clone()).collect();
-        all.extend(wish.class.spec.config.iter().flatten().map(|config| {
-            DeviceAllocationConfiguration {
-                opaque: config.opaque.clone(),
-                requests: Some(names.clone()),
-                source: "FromClass".to_owned(),
-            }
-        }));
+        all.extend(
+            alternative
+                .class
+                .spec
+                .config
+                .iter()
+                .flatten()
+                .map(|config| DeviceAllocationConfiguration {
+                    opaque: config.opaque.clone(),
+                    requests: Some(names.clone()),
+                    source: "FromClass".to_owned(),
+                }),
+        );
     }
     let own = claim
         .spec

@@ -30,9 +30,10 @@ pub(super) fn classes(view: &View, pod: &Pod) -> Classes {
     }
     let demand = view.usage.demands.get(&ObjectKey::of(&pod.metadata));
     let class_of = |resource: &String| {
-        let named = resource.strip_prefix(CLASS_RESOURCE_PREFIX);
+        let class_name = resource.strip_prefix(CLASS_RESOURCE_PREFIX);
         let matching = all.iter().filter(|(key, class)| {
-            named == Some(&key.name) || class.spec.extended_resource_name.as_ref() == Some(resource)
+            class_name == Some(&key.name)
+                || class.spec.extended_resource_name.as_ref() == Some(resource)
         });
         let (key, _) =
             matching.min_by_key(|(_, class)| Reverse(class.metadata.creation_timestamp.clone()))?;
@@ -52,7 +53,7 @@ pub(super) fn without_device_plugin(classes: &Classes, state: &NodeState<'_>) ->
             .allocatable
             .extended
             .get(*resource)
-            .is_none_or(|has| *has == 0)
+            .is_none_or(|allocatable| *allocatable == 0)
     };
     classes.keys().filter(lacks).cloned().collect()
 }

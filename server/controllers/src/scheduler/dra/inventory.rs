@@ -36,8 +36,8 @@ impl DeviceEntry {
         &self.slice.devices()[self.index]
     }
 
-    pub fn traits(&self) -> &DeviceProperties {
-        &self.slice.traits[self.index]
+    pub fn properties(&self) -> &DeviceProperties {
+        &self.slice.properties[self.index]
     }
 
     pub fn is_shared(&self) -> bool {
@@ -76,28 +76,28 @@ pub(super) enum AllocationState {
 #[derive(Clone, Default)]
 pub(super) struct Availability {
     /// Allocation state of each device.
-    pub taken: Vec<AllocationState>,
+    pub states: Vec<AllocationState>,
     /// Remaining amount of each account, in nano-units.
     pub remaining: Vec<i128>,
 }
 
 impl Availability {
-    pub fn take(
+    pub fn record_allocation(
         &mut self,
         number: usize,
-        offer: &DeviceEntry,
+        entry: &DeviceEntry,
         result: &DeviceRequestAllocationResult,
     ) {
         if result.admin_access == Some(true) {
             return;
         }
-        let before = self.taken[number];
-        let counters = offer
+        let before = self.states[number];
+        let counters = entry
             .counters
             .iter()
             .copied()
             .filter(|_| before == AllocationState::Free);
-        let shares = offer.capacities().filter_map(|(account, (name, _))| {
+        let shares = entry.capacities().filter_map(|(account, (name, _))| {
             Some((
                 account,
                 amount(result.consumed_capacity.as_ref()?.get(name)?),
@@ -106,7 +106,7 @@ impl Availability {
         for (account, consumed) in counters.chain(shares) {
             self.remaining[account] = self.remaining[account].saturating_sub(consumed.nanos());
         }
-        self.taken[number] = match result.share_id.is_some() && offer.is_shared() {
+        self.states[number] = match result.share_id.is_some() && entry.is_shared() {
             true => before.max(AllocationState::Shared),
             false => AllocationState::Exclusive,
         };
@@ -115,7 +115,7 @@ impl Availability {
 
 #[derive(Default)]
 pub(super) struct Inventory {
-    pub offers: Vec<DeviceEntry>,
+    pub pool_devices: Vec<DeviceEntry>,
     by_node: BTreeMap<String, Vec<usize>>,
     /// Devices that are not local to a single node.
     pub remote: Vec<usize>,
@@ -125,11 +125,11 @@ pub(super) struct Inventory {
 
 impl Inventory {
     pub fn of(view: &View) -> (Inventory, Availability) {
-        let (mut inventory, mut stock) = (Inventory::default(), Availability::default());
+        let (mut inventory, mut availability) = (Inventory::default(), Availability::default());
         for pool in view.index.devices.slices_by_pool.keys() {
             let slices = view.slices_in(pool);
-            match offers(&slices, &mut stock.remaining) {
-                Ok(offers) => inventory.add(view, pool, offers, &mut stock),
+            match pool_devices(&slices, &mut availability.remaining) {
+                Ok(entries) => inventory.add(view, pool, entries, &mut availability),
                 Err(error) => {
                     let error = format!("pool {}/{} {error}", pool.0, pool.1);
                     inventory
@@ -138,21 +138,21 @@ impl Inventory {
                 }
             }
         }
-        (inventory, stock)
+        (inventory, availability)
     }
 
     fn add(
         &mut self,
         view: &View,
         pool: &Pool,
-        offers: Vec<DeviceEntry>,
-        stock: &mut Availability,
+        entries: Vec<DeviceEntry>,
+        availability: &mut Availability,
     ) {
         let mut numbers = BTreeMap::new();
-        for (number, offer) in (self.offers.len()..).zip(&offers) {
-            numbers.insert(&offer.device().name, (number, offer));
-            stock.taken.push(AllocationState::Free);
-            match offer.node_name() {
+        for (number, entry) in (self.pool_devices.len()..).zip(&entries) {
+            numbers.insert(&entry.device().name, (number, entry));
+            availability.states.push(AllocationState::Free);
+            match entry.node_name() {
                 Some(node) => self.by_node.entry(node.clone()).or_default().push(number),
                 None => self.remote.push(number),
             }
@@ -163,29 +163,29 @@ impl Inventory {
             .flat_map(|it| results_of(it))
         {
             if (&result.driver, &result.pool) == (&pool.0, &pool.1)
-                && let Some((number, offer)) = numbers.get(&result.device)
+                && let Some((number, entry)) = numbers.get(&result.device)
             {
-                stock.take(*number, offer, result);
+                availability.record_allocation(*number, entry, result);
             }
         }
-        self.offers.extend(offers);
+        self.pool_devices.extend(entries);
     }
 
     /// Returns the devices that a node can access: local ones first, and those with binding conditions last.
     pub fn accessible_from(&self, node: &Node) -> Vec<usize> {
-        let own = node
+        let local = node
             .metadata
             .name
             .as_ref()
             .and_then(|name| self.by_node.get(name));
         let remote = self.remote.iter().filter(|it| {
-            self.offers[**it]
+            self.pool_devices[**it]
                 .node_selector()
                 .is_none_or(|selector| selector_matches(selector, node))
         });
-        let mut all: Vec<usize> = own.into_iter().flatten().chain(remote).copied().collect();
+        let mut all: Vec<usize> = local.into_iter().flatten().chain(remote).copied().collect();
         all.sort_by_key(|it| {
-            self.offers[*it]
+            self.pool_devices[*it]
                 .device()
                 .binding_conditions
                 .as_ref()
@@ -213,7 +213,10 @@ impl Inventory {
 }
 
 /// Returns the devices of one pool and creates their accounts, or an error if the pool is incomplete or invalid.
-fn offers(slices: &[&Arc<Slice>], accounts: &mut Vec<i128>) -> Result<Vec<DeviceEntry>, String> {
+fn pool_devices(
+    slices: &[&Arc<Slice>],
+    accounts: &mut Vec<i128>,
+) -> Result<Vec<DeviceEntry>, String> {
     let mut counters = BTreeMap::new();
     for slice in slices {
         let announced = slice.spec.pool.resource_slice_count;
@@ -229,13 +232,13 @@ fn offers(slices: &[&Arc<Slice>], accounts: &mut Vec<i128>) -> Result<Vec<Device
             }
         }
     }
-    let (mut offers, mut names) = (Vec::new(), BTreeSet::new());
+    let (mut entries, mut names) = (Vec::new(), BTreeSet::new());
     for slice in slices {
         for (index, device) in slice.devices().iter().enumerate() {
             if !names.insert(&device.name) {
                 return Err(format!("has a duplicate device {}", device.name));
             }
-            let mut offer = DeviceEntry {
+            let mut entry = DeviceEntry {
                 slice: Arc::clone(slice),
                 index,
                 counters: Vec::new(),
@@ -247,16 +250,16 @@ fn offers(slices: &[&Arc<Slice>], accounts: &mut Vec<i128>) -> Result<Vec<Device
                     let account = account.ok_or_else(|| {
                         format!("has no counter {name} in counter set {}", used.counter_set)
                     })?;
-                    offer.counters.push((*account, amount(&counter.value)));
+                    entry.counters.push((*account, amount(&counter.value)));
                 }
             }
             accounts.extend(
-                offer
+                entry
                     .capacities()
                     .map(|(_, (_, it))| amount(&it.value).nanos()),
             );
-            offers.push(offer);
+            entries.push(entry);
         }
     }
-    Ok(offers)
+    Ok(entries)
 }

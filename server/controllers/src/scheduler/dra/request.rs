@@ -51,12 +51,12 @@ pub(super) struct Alternative {
 }
 
 /// Returns true if a list of request names includes this request or its parent. An empty list includes all requests.
-pub(super) fn applies_to(requests: Option<&[String]>, wish: &str) -> bool {
-    let (requests, outer) = (requests.unwrap_or_default(), wish.split('/').next());
+pub(super) fn applies_to(requests: Option<&[String]>, request_name: &str) -> bool {
+    let (requests, outer) = (requests.unwrap_or_default(), request_name.split('/').next());
     requests.is_empty()
         || requests
             .iter()
-            .any(|it| it == wish || Some(it.as_str()) == outer)
+            .any(|it| it == request_name || Some(it.as_str()) == outer)
 }
 
 fn exact(alternative: DeviceSubRequest) -> ExactDeviceRequest {
@@ -96,7 +96,7 @@ pub(super) fn requests(
             .or_insert_with(compile)
             .clone()
     };
-    let wish = |(name, spec): (String, ExactDeviceRequest)| {
+    let resolve = |(name, spec): (String, ExactDeviceRequest)| {
         let title = format!("claim {pod_claim_name}, request {name}");
         let key = ObjectKey::cluster(&*spec.device_class_name);
         let Some(class) = view.objects.device_classes.get(&key) else {
@@ -126,13 +126,13 @@ pub(super) fn requests(
         let alternatives = request.first_available.iter().flatten();
         let alternatives =
             alternatives.map(|it| (format!("{}/{}", request.name, it.name), exact(it.clone())));
-        let wishes = exactly
+        let resolved = exactly
             .chain(alternatives)
-            .map(wish)
+            .map(resolve)
             .collect::<Result<_, String>>()?;
         Ok(Request {
             claim: number,
-            alternatives: wishes,
+            alternatives: resolved,
         })
     });
     requests.collect()
@@ -153,14 +153,14 @@ impl Alternative {
     pub fn selects(
         &self,
         number: usize,
-        offer: &DeviceEntry,
+        entry: &DeviceEntry,
         budget: &SearchBudget,
     ) -> Result<bool, AllocationFailure> {
         let cel_error = |error: &SelectorError| {
             let detail = format!(
                 "with device {} of {}",
-                offer.device().name,
-                offer.slice.spec.driver
+                entry.device().name,
+                entry.slice.spec.driver
             );
             AllocationFailure::on_node(
                 format!("{}: CEL runtime error: {error}", self.title),
@@ -169,31 +169,31 @@ impl Alternative {
         };
         for Compiled {
             selector,
-            results: answers,
+            results: cached_results,
         } in self.selectors.iter().map(Rc::as_ref)
         {
-            let cache = answers.borrow().get(&number).copied();
-            let picks = match cache {
-                Some(picks) => picks,
+            let cache = cached_results.borrow().get(&number).copied();
+            let is_match = match cache {
+                Some(is_match) => is_match,
                 None => {
                     let (result, cost) = selector
                         .as_ref()
                         .map_err(cel_error)?
-                        .matches(offer.traits());
+                        .matches(entry.properties());
                     budget.spend(cost.saturating_add(1))?;
-                    *answers
+                    *cached_results
                         .borrow_mut()
                         .entry(number)
                         .or_insert(*result.as_ref().map_err(cel_error)?)
                 }
             };
-            if !picks {
+            if !is_match {
                 return Ok(false);
             }
         }
-        Ok(self.amounts().all(|(requested, least)| {
-            offer.capacities().any(|(_, (name, has))| {
-                same_capacity_name(offer, name, requested) && amount(&has.value) >= least
+        Ok(self.amounts().all(|(requested, minimum)| {
+            entry.capacities().any(|(_, (name, capacity))| {
+                same_capacity_name(entry, name, requested) && amount(&capacity.value) >= minimum
             })
         }))
     }
@@ -207,32 +207,32 @@ impl Alternative {
         all.map(|(name, raw)| (name, amount(raw)))
     }
 
-    pub fn tolerates(&self, offer: &DeviceEntry) -> bool {
+    pub fn tolerates(&self, entry: &DeviceEntry) -> bool {
         let tolerations = self.spec.tolerations.as_deref().unwrap_or_default();
-        let mut taints = offer.device().taints.iter().flatten();
+        let mut taints = entry.device().taints.iter().flatten();
         taints.all(|taint| toleration_expiry(taint, tolerations).is_none_or(|from| from > self.now))
     }
 
     /// Returns the amount that the request would consume from each capacity of a shareable device, or `None` if its
     /// request policy does not allow that.
-    pub fn share(&self, offer: &DeviceEntry) -> Option<Vec<Consumption>> {
-        let capacities = offer.capacities().filter(|_| offer.is_shared());
-        let draws = capacities.map(|(account, (name, capacity))| {
+    pub fn share(&self, entry: &DeviceEntry) -> Option<Vec<Consumption>> {
+        let capacities = entry.capacities().filter(|_| entry.is_shared());
+        let consumption = capacities.map(|(account, (name, capacity))| {
             let requested = self
                 .amounts()
-                .find(|(requested, _)| same_capacity_name(offer, name, requested));
+                .find(|(requested, _)| same_capacity_name(entry, name, requested));
             Some((
                 account,
                 round_up_to_policy(capacity, requested.map(|it| it.1))?,
             ))
         });
-        draws.collect()
+        consumption.collect()
     }
 }
 
 /// Returns true if two capacity names are equal. The driver's own domain is optional.
-fn same_capacity_name(offer: &DeviceEntry, one: &str, other: &str) -> bool {
-    let driver = offer.slice.spec.driver.as_str();
+fn same_capacity_name(entry: &DeviceEntry, one: &str, other: &str) -> bool {
+    let driver = entry.slice.spec.driver.as_str();
     one.split_once('/').unwrap_or((driver, one)) == other.split_once('/').unwrap_or((driver, other))
 }
 
@@ -252,19 +252,21 @@ fn round_up_to_policy(capacity: &DeviceCapacity, requested: Option<Quantity>) ->
     let Some(range) = policy.and_then(|it| it.valid_range.as_ref()) else {
         return Some(requested);
     };
-    let least = amount(&range.min);
-    let mut portion = requested.max(least);
+    let minimum = amount(&range.min);
+    let mut portion = requested.max(minimum);
     if let Some(step) = &range.step {
         const BILLION: i128 = 1_000_000_000;
-        let short = (least.nanos() - portion.nanos()).checked_rem_euclid(amount(step).nanos())?;
-        let whole = Quantity::from_value((short / BILLION).try_into().ok()?, Format::DecimalSi);
+        let remainder =
+            (minimum.nanos() - portion.nanos()).checked_rem_euclid(amount(step).nanos())?;
+        let integer_part =
+            Quantity::from_value((remainder / BILLION).try_into().ok()?, Format::DecimalSi);
         portion = portion
-            .add(whole)
-            .add(Quantity::from_nanos((short % BILLION).try_into().ok()?));
+            .add(integer_part)
+            .add(Quantity::from_nanos((remainder % BILLION).try_into().ok()?));
     }
     range
         .max
         .as_ref()
-        .is_none_or(|most| portion <= amount(most))
+        .is_none_or(|maximum| portion <= amount(maximum))
         .then_some(portion)
 }

@@ -16,8 +16,8 @@ use super::request::{Alternative, Request};
 const MAX_STEPS_PER_NODE: u64 = 500_000;
 /// Maximum search steps per pod: enough to evaluate a selector against 20 devices on each of 5,000 nodes.
 const MAX_STEPS_PER_POD: u64 = 2_000_000;
-/// A plan starts no further search after this many steps, because searches delay the controllers and pods without
-/// claims.
+/// A plan starts no further search after this many steps, because long searches delay the other controllers and the
+/// scheduling of pods without claims.
 const MAX_STEPS_PER_PLAN: u64 = 10 * MAX_STEPS_PER_POD;
 /// Maximum number of devices allocated to one pod at once, which bounds the search depth.
 const MAX_PICKS: usize = 8 * MAX_ALLOCATION_RESULTS;
@@ -27,25 +27,25 @@ const CANNOT_ALLOCATE: &str = "cannot allocate all claims";
 
 /// The search budget of one pod. A step is one device examined, or one unit of CEL cost.
 pub(super) struct SearchBudget {
-    of_plan: Rc<Cell<u64>>,
-    began_at: u64,
+    plan_steps: Rc<Cell<u64>>,
+    initial_steps: u64,
 }
 
 impl SearchBudget {
-    pub fn within(of_plan: Rc<Cell<u64>>) -> SearchBudget {
+    pub fn within(plan_steps: Rc<Cell<u64>>) -> SearchBudget {
         SearchBudget {
-            began_at: of_plan.get(),
-            of_plan,
+            initial_steps: plan_steps.get(),
+            plan_steps,
         }
     }
 
     fn spent(&self) -> u64 {
-        self.of_plan.get() - self.began_at
+        self.plan_steps.get() - self.initial_steps
     }
 
     /// Charges `steps` to the budget. Fails if the budget is exhausted.
     pub fn spend(&self, steps: u64) -> Result<(), AllocationFailure> {
-        if self.began_at > MAX_STEPS_PER_PLAN {
+        if self.initial_steps > MAX_STEPS_PER_PLAN {
             return Err(AllocationFailure::general(
                 "device allocation is deferred because earlier pods used up the search budget",
             ));
@@ -55,8 +55,8 @@ impl SearchBudget {
                 "device allocation exceeded its search budget; use simpler selectors or fewer constraints",
             ));
         }
-        self.of_plan
-            .set(self.of_plan.get() + steps.min(MAX_STEPS_PER_POD));
+        self.plan_steps
+            .set(self.plan_steps.get() + steps.min(MAX_STEPS_PER_POD));
         Ok(())
     }
 }
@@ -71,15 +71,15 @@ pub(super) struct Pick {
     pub share: Vec<Consumption>,
 }
 
-/// One way to satisfy a request: `count` devices out of `among`.
+/// One way to satisfy a request: `count` devices out of `candidates`.
 struct Choice {
     count: usize,
-    among: Vec<Pick>,
+    candidates: Vec<Pick>,
 }
 
 struct Search<'a> {
     inventory: &'a Inventory,
-    stock: &'a Availability,
+    availability: &'a Availability,
     requests: &'a [Request],
     budget: &'a SearchBudget,
     steps: u64,
@@ -91,7 +91,7 @@ struct Search<'a> {
 /// Finds devices on the node for all requests. Returns the picks in request order.
 pub(super) fn find(
     inventory: &Inventory,
-    stock: &Availability,
+    availability: &Availability,
     requests: &[Request],
     node: &Node,
     budget: &SearchBudget,
@@ -102,7 +102,7 @@ pub(super) fn find(
     budget.spend(inventory.remote.len() as u64)?;
     let mut search = Search {
         inventory,
-        stock,
+        availability,
         requests,
         budget,
         steps: 0,
@@ -139,24 +139,24 @@ impl<'a> Search<'a> {
         let (mut choices, mut problems) = (Vec::new(), Vec::new());
         for (number, sub_request) in self.requests[request].alternatives.iter().enumerate() {
             self.budget.spend(devices.len() as u64)?;
-            let (mut selected, mut tainted, mut among) = (0, 0, Vec::new());
+            let (mut selected, mut tainted, mut candidates) = (0, 0, Vec::new());
             for &device in devices {
-                let offer = &self.inventory.offers[device];
-                if !sub_request.selects(device, offer, self.budget)? {
+                let entry = &self.inventory.pool_devices[device];
+                if !sub_request.selects(device, entry, self.budget)? {
                     continue;
                 }
                 selected += 1;
-                if !sub_request.tolerates(offer) {
+                if !sub_request.tolerates(entry) {
                     tainted += 1;
                     continue;
                 }
-                let pick = sub_request.share(offer).map(|share| Pick {
+                let pick = sub_request.share(entry).map(|share| Pick {
                     request,
                     alternative: number,
                     device,
                     share,
                 });
-                among.extend(pick.filter(|pick| self.consumption_of(pick).is_some()));
+                candidates.extend(pick.filter(|pick| self.consumption_of(pick).is_some()));
             }
             // `allocationMode: All` cannot be satisfied while a pool is incomplete, because the full set of devices is
             // unknown.
@@ -164,17 +164,17 @@ impl<'a> Search<'a> {
                 sub_request
                     .count()
                     .unwrap_or(if pool_error.is_some() { 0 } else { selected });
-            if (1..=among.len().min(MAX_ALLOCATION_RESULTS)).contains(&count) {
-                choices.push(Choice { count, among });
+            if (1..=candidates.len().min(MAX_ALLOCATION_RESULTS)).contains(&count) {
+                choices.push(Choice { count, candidates });
                 continue;
             }
-            let wants = sub_request
+            let requested = sub_request
                 .count()
                 .map_or("all".to_owned(), |it| it.to_string());
             problems.push(format!(
-                "{}: wants {wants}, free {} of {selected}",
+                "{}: requested {requested}, free {} of {selected}",
                 sub_request.title,
-                among.len()
+                candidates.len()
             ));
             problems.extend((tainted > 0).then(|| format!("{tainted} tainted")));
             problems.extend(
@@ -195,54 +195,59 @@ impl<'a> Search<'a> {
     /// Returns true if requests with identical candidates need more devices than exist. Without this check, the search
     /// would try every permutation.
     fn is_oversubscribed(&self, choices: &[Vec<Choice>]) -> bool {
-        let mut wanted: BTreeMap<Vec<usize>, usize> = BTreeMap::new();
+        let mut demand: BTreeMap<Vec<usize>, usize> = BTreeMap::new();
         for choices in choices {
-            let takes_whole = |it: &Pick| {
-                !self.alternative_of(it).is_admin() && !self.inventory.offers[it.device].is_shared()
+            let is_exclusive = |it: &Pick| {
+                !self.alternative_of(it).is_admin()
+                    && !self.inventory.pool_devices[it.device].is_shared()
             };
             if let [only] = &choices[..]
-                && only.among.iter().all(takes_whole)
+                && only.candidates.iter().all(is_exclusive)
             {
-                *wanted
-                    .entry(only.among.iter().map(|it| it.device).collect())
+                *demand
+                    .entry(only.candidates.iter().map(|it| it.device).collect())
                     .or_default() += only.count;
             }
         }
-        wanted.iter().any(|(devices, count)| *count > devices.len())
+        demand.iter().any(|(devices, count)| *count > devices.len())
     }
 
-    fn satisfy(&mut self, open: &[Vec<Choice>]) -> Result<bool, AllocationFailure> {
-        let Some((choices, rest)) = open.split_first() else {
+    fn satisfy(&mut self, pending: &[Vec<Choice>]) -> Result<bool, AllocationFailure> {
+        let Some((choices, rest)) = pending.split_first() else {
             return Ok(true);
         };
-        let claim = self.requests[self.requests.len() - open.len()].claim;
-        let has = self
+        let claim = self.requests[self.requests.len() - pending.len()].claim;
+        let picked = self
             .picks
             .iter()
             .filter(|it| self.requests[it.request].claim == claim)
             .count();
         for choice in choices
             .iter()
-            .filter(|it| has + it.count <= MAX_ALLOCATION_RESULTS)
+            .filter(|it| picked + it.count <= MAX_ALLOCATION_RESULTS)
         {
-            if self.choose(choice.count, &choice.among, rest)? {
+            if self.choose(choice.count, &choice.candidates, rest)? {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Picks `count` more devices from `among`, in order, such that the remaining requests can also be satisfied.
+    /// Picks `count` more devices from `candidates`, in order, such that the remaining requests can also be satisfied.
     fn choose(
         &mut self,
         count: usize,
-        among: &[Pick],
+        candidates: &[Pick],
         rest: &[Vec<Choice>],
     ) -> Result<bool, AllocationFailure> {
         if count == 0 {
             return self.satisfy(rest);
         }
-        for (index, pick) in among.iter().enumerate().take(among.len() + 1 - count) {
+        for (index, pick) in candidates
+            .iter()
+            .enumerate()
+            .take(candidates.len() + 1 - count)
+        {
             self.step(pick)?;
             let Some(consumption) = self
                 .consumption_of(pick)
@@ -252,7 +257,7 @@ impl<'a> Search<'a> {
             };
             self.apply_consumption(&consumption, 1);
             self.picks.push(pick.clone());
-            if self.choose(count - 1, &among[index + 1..], rest)? {
+            if self.choose(count - 1, &candidates[index + 1..], rest)? {
                 return Ok(true);
             }
             self.picks.pop();
@@ -261,9 +266,10 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
-    /// Charges one attempt to the budget. Its cost grows with the number of earlier picks, which it has to check.
+    /// Charges one attempted pick to the budget. The cost grows with the number of earlier picks, because the new pick
+    /// is checked against each of them.
     fn step(&mut self, pick: &Pick) -> Result<(), AllocationFailure> {
-        let accounts = pick.share.len() + self.inventory.offers[pick.device].counters.len();
+        let accounts = pick.share.len() + self.inventory.pool_devices[pick.device].counters.len();
         let steps =
             (1 + accounts + self.picks.len() * self.alternative_of(pick).constraints.len().max(1))
                 as u64;
@@ -291,26 +297,26 @@ impl<'a> Search<'a> {
 
     /// Returns what an additional pick would consume from each account, or `None` if the device is unavailable.
     fn consumption_of(&self, pick: &Pick) -> Option<Vec<Consumption>> {
-        let offer = &self.inventory.offers[pick.device];
+        let entry = &self.inventory.pool_devices[pick.device];
         let mut same = self.picks.iter().filter(|it| it.device == pick.device);
         let claim = |it: &Pick| self.requests[it.request].claim;
-        if !offer.is_shared() && same.clone().any(|it| claim(it) == claim(pick)) {
+        if !entry.is_shared() && same.clone().any(|it| claim(it) == claim(pick)) {
             return None;
         }
         if self.alternative_of(pick).is_admin() {
             return Some(Vec::new());
         }
-        let taken = self.stock.taken[pick.device];
+        let state = self.availability.states[pick.device];
         let is_in_use =
-            taken != AllocationState::Free || same.any(|it| !self.alternative_of(it).is_admin());
-        if taken == AllocationState::Exclusive || is_in_use && !offer.is_shared() {
+            state != AllocationState::Free || same.any(|it| !self.alternative_of(it).is_admin());
+        if state == AllocationState::Exclusive || is_in_use && !entry.is_shared() {
             return None;
         }
-        let counters = offer.counters.iter().filter(|_| !is_in_use);
+        let counters = entry.counters.iter().filter(|_| !is_in_use);
         let consumption: Vec<Consumption> = counters.chain(&pick.share).copied().collect();
         let is_covered = |(account, amount): &Consumption| {
             amount.nanos()
-                <= self.stock.remaining[*account] - self.consumed.get(account).unwrap_or(&0)
+                <= self.availability.remaining[*account] - self.consumed.get(account).unwrap_or(&0)
         };
         consumption.iter().all(is_covered).then_some(consumption)
     }
@@ -326,7 +332,11 @@ impl<'a> Search<'a> {
                     .match_attribute
                     .as_ref()
                     .or(constraint.distinct_attribute.as_ref());
-                let value = |it: &Pick| self.inventory.offers[it.device].traits().attribute(name?);
+                let value = |it: &Pick| {
+                    self.inventory.pool_devices[it.device]
+                        .properties()
+                        .attribute(name?)
+                };
                 let mut bound = self.picks.iter().filter(|it| {
                     self.requests[it.request].claim == claim
                         && self
@@ -335,9 +345,10 @@ impl<'a> Search<'a> {
                             .iter()
                             .any(|(other, _)| other == number)
                 });
-                let own = value(pick);
-                own.is_some()
-                    && bound.all(|it| (value(it) == own) == constraint.match_attribute.is_some())
+                let attribute = value(pick);
+                attribute.is_some()
+                    && bound
+                        .all(|it| (value(it) == attribute) == constraint.match_attribute.is_some())
             })
     }
 }

@@ -19,9 +19,9 @@ pub struct AnyRoute<'a> {
 
 /// Returns the route kinds that a listener accepts.
 pub fn kinds_of(listener: &Listener) -> Vec<&'static str> {
-    let named = &listener.allowed_routes.kinds;
+    let referenced = &listener.allowed_routes.kinds;
     let all = route_kinds(listener).iter().copied();
-    all.filter(|kind| named.is_empty() || named.iter().any(|it| it.is(GROUP, kind)))
+    all.filter(|kind| referenced.is_empty() || referenced.iter().any(|it| it.is(GROUP, kind)))
         .collect()
 }
 
@@ -152,16 +152,16 @@ impl<'a> AnyRoute<'a> {
     pub fn destination(
         self,
         view: &View,
-        named: &Reference,
+        referenced: &Reference,
     ) -> Result<Destination, ConditionError> {
-        if !named.is("", "Service") {
+        if !referenced.is("", "Service") {
             return Err((
                 "InvalidKind",
-                format!("{} {} is not a Service", named.kind, named.name),
+                format!("{} {} is not a Service", referenced.kind, referenced.name),
             ));
         }
-        let key = resolve_reference(view, self.kind.kind(), self.object.namespace(), named)?;
-        let number = named.port.unwrap_or_default();
+        let key = resolve_reference(view, self.kind.kind(), self.object.namespace(), referenced)?;
+        let number = referenced.port.unwrap_or_default();
         let service = view.registry.for_source(Origin::Kubernetes, &key).first();
         let Some(service) = service.filter(|it| it.port(number).is_some()) else {
             return Err((

@@ -1,6 +1,6 @@
-//! Automated deployment of a Gateway's dedicated proxies: a ServiceAccount, a Deployment and a Service in its
-//! namespace, which are garbage-collected with it. They are updated only when the Gateway changes, so that users can
-//! scale and tune them.
+//! Automated deployment of a Gateway's dedicated proxies: a ServiceAccount, a Deployment and a Service in the Gateway's
+//! namespace, which are garbage-collected with the Gateway. They are updated only when the Gateway changes, so that
+//! users can scale and tune them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,12 +65,14 @@ pub fn requested_addresses(gateway: &Gateway) -> impl Iterator<Item = &String> {
     all.map(|it| &it.value).filter(|it| !it.is_empty())
 }
 
-fn part<'a>(
+fn existing_object<'a>(
     view: &'a View,
     gateway: &ManagedGateway<'_>,
     kind: &Kind,
 ) -> Option<&'a Option<Value>> {
-    view.api.parts.get(&(kind.clone(), gateway.service.clone()))
+    view.api
+        .objects
+        .get(&(kind.clone(), gateway.service.clone()))
 }
 
 fn is_owned_by(part: &Value, gateway: &ManagedGateway<'_>) -> bool {
@@ -81,7 +83,7 @@ fn is_owned_by(part: &Value, gateway: &ManagedGateway<'_>) -> bool {
 /// are neither modified nor used.
 fn conflicting_kind(view: &View, gateway: &ManagedGateway<'_>) -> Option<&'static Kind> {
     MANAGED_KINDS.into_iter().find(|kind| {
-        part(view, gateway, kind)
+        existing_object(view, gateway, kind)
             .is_some_and(|it| it.as_ref().is_none_or(|it| !is_owned_by(it, gateway)))
     })
 }
@@ -98,7 +100,7 @@ pub fn readiness_error(view: &View, gateway: &ManagedGateway<'_>) -> Option<Cond
             ),
         ));
     }
-    let deployment = part(view, gateway, kinds::DEPLOYMENT).and_then(Option::as_ref);
+    let deployment = existing_object(view, gateway, kinds::DEPLOYMENT).and_then(Option::as_ref);
     let ready = deployment.and_then(|it| it["status"]["readyReplicas"].as_u64());
     (ready.unwrap_or(0) == 0).then(|| ("Pending", format!("Deployment {key} has no ready pods")))
 }
@@ -174,17 +176,22 @@ pub fn actions(view: &View, gateway: &ManagedGateway<'_>) -> Vec<Action> {
         .filter(|it| gateway.listener_error(view, it).is_none())
         .map(|it| it.port)
         .collect();
-    let is_wanted = gateway.is_dedicated
+    let should_deploy = gateway.is_dedicated
         && gateway.error.is_none()
         && gateway.object.metadata.deletion_timestamp.is_none();
-    if !is_wanted || ports.is_empty() || conflicting_kind(view, gateway).is_some() {
+    if !should_deploy || ports.is_empty() || conflicting_kind(view, gateway).is_some() {
         return Vec::new();
     }
     let each = MANAGED_KINDS.into_iter().filter_map(|kind| {
         let object = desired_object(gateway, kind, &ports);
-        let mark = |it: &Value| it["metadata"]["annotations"][DIGEST_ANNOTATION].clone();
-        match (part(view, gateway, kind), kind.clone()) {
-            (Some(Some(existing)), _) if mark(existing) == mark(&object) => None,
+        let digest_annotation =
+            |it: &Value| it["metadata"]["annotations"][DIGEST_ANNOTATION].clone();
+        match (existing_object(view, gateway, kind), kind.clone()) {
+            (Some(Some(existing)), _)
+                if digest_annotation(existing) == digest_annotation(&object) =>
+            {
+                None
+            }
             (Some(Some(existing)), kind) => Some(Action::Update {
                 kind,
                 object: updated_object(existing, &object),
@@ -202,7 +209,7 @@ pub fn actions(view: &View, gateway: &ManagedGateway<'_>) -> Vec<Action> {
 /// Returns deletions for objects that were generated for a Gateway that still exists but uses other proxies.
 pub fn unused_object_deletions(view: &View) -> impl Iterator<Item = Action> {
     view.api
-        .parts
+        .objects
         .iter()
         .filter_map(move |((kind, key), part)| {
             let metadata = &part.as_ref()?["metadata"];

@@ -95,7 +95,8 @@ pub fn hosts(
         for other in
             hostnames_on_port(gateway, listener).filter(|it| tls && *it != hostname(listener))
         {
-            // The client reused a connection that it opened for another hostname. 421 makes it open a new one.
+            // The client reused a connection that it opened for another hostname. Status 421 (Misdirected Request)
+            // makes it open a new connection.
             let misdirected = pb::Route {
                 r#match: Some(match_any()),
                 ..respond_with(421)
@@ -180,14 +181,14 @@ pub fn chains(
             ..Chain::default()
         };
         trireme_xds::metadata::set_object(&mut chain.metadata, &route.reference());
-        let own = names.into_iter().filter(|it| owns(gateway, listener, it));
+        let owned = names.into_iter().filter(|it| owns(gateway, listener, it));
         let namespace = route.object.namespace();
-        for name in own.filter(|it| owners.permits(view, namespace, it, server.port)) {
-            let named = Chain {
+        for name in owned.filter(|it| owners.permits(view, namespace, it, server.port)) {
+            let sni_chain = Chain {
                 server_names: vec![name.to_owned()],
                 ..chain.clone()
             };
-            chains.push((Receiver::Route(namespace.to_owned()), named));
+            chains.push((Receiver::Route(namespace.to_owned()), sni_chain));
         }
     }
     chains

@@ -33,24 +33,27 @@ pub fn invalid_backend() -> Destination {
 /// Describes an unsupported filter in the rule, if there is one. Such a filter is never skipped: requests that match
 /// the rule fail.
 pub fn unsupported_filter(rule: &Rule) -> Option<String> {
-    let mut of_backends = rule.backend_refs.iter().flat_map(|it| &it.filters);
-    if let Some(filter) = of_backends.find(|it| !it.r#type.ends_with("HeaderModifier")) {
+    let mut backend_filters = rule.backend_refs.iter().flat_map(|it| &it.filters);
+    if let Some(filter) = backend_filters.find(|it| !it.r#type.ends_with("HeaderModifier")) {
         return Some(format!(
             "backend filters can only modify headers; {} must be set on the rule",
             filter.r#type
         ));
     }
-    let named = rule
+    let extension = rule
         .filters
         .iter()
         .find_map(|it| it.extension_ref.as_ref())?;
-    Some(format!("filters of kind {} are not supported", named.kind))
+    Some(format!(
+        "filters of kind {} are not supported",
+        extension.kind
+    ))
 }
 
 /// Returns one Envoy route for each match of each rule, in order.
 pub fn routes(route: AnyRoute<'_>, context: &Context<'_>) -> Vec<(Rank, pb::Route)> {
     let mut routes = Vec::new();
-    let everything = [Match::default()];
+    let match_all = [Match::default()];
     for rule in &route.object.spec.rules {
         let Some(generated) = translate(
             &route.reference(),
@@ -62,50 +65,53 @@ pub fn routes(route: AnyRoute<'_>, context: &Context<'_>) -> Vec<(Rank, pb::Rout
             continue;
         };
         let matches = if rule.matches.is_empty() {
-            &everything[..]
+            &match_all[..]
         } else {
             &rule.matches[..]
         };
-        for wanted in matches {
-            let (rank, matched) = matched(wanted);
+        for rule_match in matches {
+            let (rank, matched) = translate_match(rule_match);
             let mut one = pb::Route {
                 r#match: Some(matched),
                 ..generated.clone()
             };
-            apply_extras(&mut one, route, rule, wanted, context.port);
+            apply_extras(&mut one, route, rule, rule_match, context.port);
             routes.push((rank, one));
         }
     }
     routes
 }
 
-fn text(wanted: &TypedValue) -> StringMatch {
-    match wanted.r#type.as_str() {
-        EXPRESSION => StringMatch::Regex(wanted.value.clone()),
-        _ => StringMatch::Exact(wanted.value.clone()),
+fn text(rule_match: &TypedValue) -> StringMatch {
+    match rule_match.r#type.as_str() {
+        EXPRESSION => StringMatch::Regex(rule_match.value.clone()),
+        _ => StringMatch::Exact(rule_match.value.clone()),
     }
 }
 
 /// Returns the path prefix without its trailing slash. Empty if the match has no prefix or the prefix is `/`.
-fn prefix(wanted: &Match) -> &str {
-    let path = wanted.path.as_ref().filter(|it| it.r#type == "PathPrefix");
+fn prefix(rule_match: &Match) -> &str {
+    let path = rule_match
+        .path
+        .as_ref()
+        .filter(|it| it.r#type == "PathPrefix");
     path.map_or("", |it| it.value.trim_end_matches('/'))
 }
 
-fn matched(wanted: &Match) -> (Rank, pb::RouteMatch) {
+fn translate_match(rule_match: &Match) -> (Rank, pb::RouteMatch) {
     let mut request = HttpMatchRequest::default();
-    for header in &wanted.headers {
+    for header in &rule_match.headers {
         request
             .headers
             .entry(header.name.to_ascii_lowercase())
             .or_insert_with(|| text(header));
     }
-    request.query_params = wanted
+    request.query_params = rule_match
         .query_params
         .iter()
         .map(|it| (it.name.clone(), text(it)))
         .collect();
-    let prefix = prefix(wanted);
+    let prefix = prefix(rule_match);
     let mut rank = [
         0,
         prefix.len(),
@@ -113,11 +119,15 @@ fn matched(wanted: &Match) -> (Rank, pb::RouteMatch) {
         request.headers.len(),
         request.query_params.len(),
     ];
-    if let Some(path) = wanted.path.as_ref().filter(|it| it.r#type != "PathPrefix") {
+    if let Some(path) = rule_match
+        .path
+        .as_ref()
+        .filter(|it| it.r#type != "PathPrefix")
+    {
         request.uri = Some(text(path));
         rank[0] = if path.r#type == EXPRESSION { 1 } else { 2 };
     }
-    match &wanted.method {
+    match &rule_match.method {
         Some(Method::Http(method)) => {
             (request.method, rank[2]) = (Some(StringMatch::Exact(method.clone())), 1)
         }
@@ -197,7 +207,8 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
             authority: it.hostname.clone(),
             ..Default::default()
         }),
-        // Timed-out requests are not retried, so the backend timeout, being the shorter one, bounds the whole request.
+        // A timed-out request is not retried, so the backend timeout also bounds the whole request. It is never longer
+        // than the request timeout, so prefer it.
         timeout: rule
             .timeouts
             .backend_request
@@ -278,14 +289,20 @@ fn redirect(to: &Location) -> istio::HttpRedirect {
 }
 
 /// Applies the Gateway API features that a VirtualService cannot express.
-fn apply_extras(one: &mut pb::Route, route: AnyRoute<'_>, rule: &Rule, wanted: &Match, port: u32) {
+fn apply_extras(
+    one: &mut pb::Route,
+    route: AnyRoute<'_>,
+    rule: &Rule,
+    rule_match: &Match,
+    port: u32,
+) {
     let location = rule
         .filters
         .iter()
         .find_map(|it| it.request_redirect.as_ref().or(it.url_rewrite.as_ref()));
     let path = location
         .and_then(|it| it.path.as_ref())
-        .map(|it| replacement(it, prefix(wanted)));
+        .map(|it| replacement(it, prefix(rule_match)));
     match (&mut one.action, location) {
         (Some(Action::Route(action)), _) => {
             action.regex_rewrite = path;

@@ -31,12 +31,12 @@ type Condition = (&'static str, bool, ConditionError);
 /// Returns the writes needed to reconcile Gateway API objects. Empty if everything is up to date.
 pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
     let view = mesh.view();
-    let ours = view
+    let managed = view
         .api
         .classes
         .values()
         .filter(|it| it.spec.controller_name == CONTROLLER);
-    let mut intents: Vec<Intent> = ours.filter_map(|it| class_status(it, now)).collect();
+    let mut intents: Vec<Intent> = managed.filter_map(|it| class_status(it, now)).collect();
     for gateway in ManagedGateway::all(view) {
         intents.extend(gateway_status(view, &gateway, now));
         let (key, metadata) = (gateway.key(), &gateway.object.metadata);
@@ -124,9 +124,9 @@ impl<S: Default> Writer<'_, S> {
     }
 
     /// Returns this controller's conditions, followed by the conditions in `holder` that other controllers wrote.
-    fn conditions(&self, holder: Option<&Value>, ours: Vec<Condition>) -> Vec<Value> {
+    fn conditions(&self, holder: Option<&Value>, managed: Vec<Condition>) -> Vec<Value> {
         let before = holder.map_or(&[][..], |it| list(&it["conditions"]));
-        let written = ours.iter().map(|(name, is_true, (reason, message))| {
+        let written = managed.iter().map(|(name, is_true, (reason, message))| {
             let status = if *is_true { "True" } else { "False" };
             let existing = before
                 .iter()
@@ -141,7 +141,7 @@ impl<S: Default> Writer<'_, S> {
             })
         });
         let others = before.iter().filter(|existing| {
-            !ours
+            !managed
                 .iter()
                 .map(|it| it.0)
                 .chain(TRANSIENT_CONDITIONS)
@@ -192,7 +192,7 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
     let writer = Writer { object, now };
     // The listeners that the proxies actually receive, after conflicts with everything else that they serve are
     // resolved.
-    let open = gateway.selector(view).map(|labels| {
+    let served = gateway.selector(view).map(|labels| {
         let all = servers(view, &Workload::router(&gateway.service.namespace, labels));
         all.into_values()
             .flatten()
@@ -201,8 +201,10 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
     });
     let (mut listeners, mut invalid) = (Vec::new(), Vec::new());
     for (index, listener) in object.spec.listeners.iter().enumerate() {
-        let is_open = open.as_ref().map(|it| it.contains(&(gateway.key(), index)));
-        let conditions = listener_conditions(view, gateway, listener, is_open);
+        let is_served = served
+            .as_ref()
+            .map(|it| it.contains(&(gateway.key(), index)));
+        let conditions = listener_conditions(view, gateway, listener, is_served);
         if conditions
             .iter()
             .any(|(name, is_true, _)| *name == "Accepted" && !is_true)
@@ -232,12 +234,12 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
             ("ListenersNotValid", message),
         );
     }
-    let within = gateway.backing_service(view).map(|it| &it.addresses);
+    let cluster_ips = gateway.backing_service(view).map(|it| &it.addresses);
     let addresses = view
         .api
         .load_balancers
         .get(&gateway.service)
-        .or(within)
+        .or(cluster_ips)
         .map_or(&[][..], Vec::as_slice);
     let error = match &accepted {
         (_, true, _) => programming_error(view, gateway, addresses),
@@ -293,16 +295,16 @@ fn programming_error(
     }
 }
 
-/// Returns a listener's conditions. `is_open` is whether the Gateway's proxies receive the listener, or `None` if it
-/// has no proxies.
+/// Returns a listener's conditions. `is_served` is whether the Gateway's proxies receive the listener, or `None` if the
+/// Gateway has no proxies.
 fn listener_conditions(
     view: &View,
     gateway: &ManagedGateway<'_>,
     listener: &Listener,
-    is_open: Option<bool>,
+    is_served: Option<bool>,
 ) -> Vec<Condition> {
     let certificate = gateway.certificate(view, listener).err();
-    let is_displaced = is_open == Some(false) && certificate.is_none() && gateway.error.is_none();
+    let is_displaced = is_served == Some(false) && certificate.is_none() && gateway.error.is_none();
     let rejection = gateway.listener_error(view, listener).or_else(|| {
         let message = format!(
             "Another Gateway or an Ingress already uses this port and hostname on {}",
@@ -310,8 +312,8 @@ fn listener_conditions(
         );
         is_displaced.then_some(("HostnameConflict", message))
     });
-    let named = &listener.allowed_routes.kinds;
-    let unsupported = named
+    let allowed_kinds = &listener.allowed_routes.kinds;
+    let unsupported = allowed_kinds
         .iter()
         .find(|it| !route_kinds(listener).iter().any(|kind| it.is(GROUP, kind)));
     let unsupported = unsupported.map(|it| {
@@ -323,7 +325,7 @@ fn listener_conditions(
             ),
         )
     });
-    let closed = (is_open != Some(true)).then(|| {
+    let inactive = (is_served != Some(true)).then(|| {
         (
             "Invalid",
             "The listener is not active; see its other conditions for the cause".to_owned(),
@@ -335,7 +337,7 @@ fn listener_conditions(
     let mut all = vec![
         true_unless("Accepted", rejection),
         true_unless("ResolvedRefs", certificate.or(unsupported)),
-        true_unless("Programmed", closed),
+        true_unless("Programmed", inactive),
     ];
     all.extend(conflict.map(|it| ("Conflicted", true, it)));
     all
@@ -384,8 +386,8 @@ fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Inte
     let (view, object) = (mesh.view(), route.object);
     let writer = Writer { object, now };
     let before = list(&writer.before()["parents"]);
-    let is_ours = |it: &Value| it["controllerName"] == CONTROLLER;
-    let mut ours = object.spec.parent_refs.iter().filter_map(|parent| {
+    let is_managed = |it: &Value| it["controllerName"] == CONTROLLER;
+    let mut managed = object.spec.parent_refs.iter().filter_map(|parent| {
         let gateway = ManagedGateway::lookup(view, &route.gateway(parent)?)?;
         let rejection = route.rejection(view, gateway.object, parent).or_else(|| not_owned(view, &gateway, route));
         let dropped = Some(dropped_rules(mesh, route)).filter(|it| !it.is_empty() && rejection.is_none());
@@ -393,19 +395,19 @@ fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Inte
         let mut conditions = vec![true_unless("Accepted", rejection), true_unless("ResolvedRefs", unresolved)];
         conditions.extend(dropped.map(|it| ("PartiallyInvalid", true, ("UnsupportedValue", format!("Dropped Rule: {}", it.join("; "))))));
         let parent = json!(parent);
-        let existing = before.iter().find(|it| is_ours(it) && it["parentRef"] == parent);
+        let existing = before.iter().find(|it| is_managed(it) && it["parentRef"] == parent);
         Some(json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": writer.conditions(existing, conditions)}))
     });
     // Keep other controllers' entries in place. If two controllers each moved their own entries first, they would
     // update the status forever.
-    let kept = before.iter().filter_map(|it| {
-        if is_ours(it) {
-            ours.next()
+    let merged = before.iter().filter_map(|it| {
+        if is_managed(it) {
+            managed.next()
         } else {
             Some(it.clone())
         }
     });
-    let mut parents: Vec<Value> = kept.collect();
-    parents.extend(ours);
+    let mut parents: Vec<Value> = merged.collect();
+    parents.extend(managed);
     writer.write(route.kind, json!({"parents": parents}))
 }

@@ -1,5 +1,6 @@
 //! Builds the routes for each Ingress host: the paths from all Ingresses with that host, longest first, followed by the
-//! default backend of one of them. Hosts without a rule use the default backend of any Ingress.
+//! default backend of the oldest such Ingress that has one. Hosts without a rule use the default backend of any
+//! Ingress.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -119,7 +120,8 @@ impl<'a> PathRule<'a> {
                 other => pattern.push(other),
             }
         }
-        // The plain path remains if a proxy rejects the expression as too large.
+        // Emit the plain path as well as the regex, so that the path stays blocked if a proxy rejects the regex as too
+        // large.
         let variants = (!rest.is_empty()).then(|| Path::Expression(pattern + rest));
         let paths = [plain].into_iter().chain(variants);
         let path_rule = |path| PathRule {
@@ -132,7 +134,8 @@ impl<'a> PathRule<'a> {
         paths.map(path_rule).collect()
     }
 
-    /// Returns true if this blocking rule must precede `open`, which would otherwise serve some of its paths.
+    /// Returns true if this blocking rule must precede the served rule `open`, which would otherwise serve some of the
+    /// blocked paths.
     fn must_precede(&self, open: &PathRule<'_>) -> bool {
         let length = match &open.path {
             Path::Expression(expression) => {
@@ -151,7 +154,7 @@ impl<'a> PathRule<'a> {
 pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeMap<String, Host> {
     let served = for_workload(context.view, context.workload);
     let mut path_rules: BTreeMap<&str, Vec<PathRule<'_>>> = BTreeMap::new();
-    let mut closed: BTreeMap<&str, Vec<PathRule<'_>>> = BTreeMap::new();
+    let mut blocked: BTreeMap<&str, Vec<PathRule<'_>>> = BTreeMap::new();
     let permits = |ingress: &Ingress<'_>, host: &str| {
         owners.permits(context.view, &ingress.key.namespace, host, port)
     };
@@ -165,14 +168,14 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
             if !permits(ingress, host) {
                 continue;
             }
-            let of_host = path_rules.entry(host).or_default();
+            let host_rules = path_rules.entry(host).or_default();
             let paths = rule.http.iter().flat_map(|it| &it.paths);
-            match ingress.is_closed {
-                true => closed
+            match ingress.is_blocked {
+                true => blocked
                     .entry(host)
                     .or_default()
                     .extend(paths.flat_map(|path| PathRule::blocking(ingress, path))),
-                false => of_host.extend(paths.filter_map(|path| PathRule::read(ingress, path))),
+                false => host_rules.extend(paths.filter_map(|path| PathRule::read(ingress, path))),
             }
         }
     }
@@ -200,13 +203,13 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
         path_rules.sort_by_key(|it| (Reverse(it.length), matches!(it.path, Path::Prefix(_))));
         let mut seen = BTreeSet::new();
         path_rules.retain(|it| seen.insert(it.path.clone()));
-        for blocker in closed.remove(host).unwrap_or_default() {
+        for blocker in blocked.remove(host).unwrap_or_default() {
             let before = path_rules
                 .iter()
-                .position(|it| !it.ingress.is_closed && blocker.must_precede(it));
+                .position(|it| !it.ingress.is_blocked && blocker.must_precede(it));
             path_rules.insert(before.unwrap_or(path_rules.len()), blocker);
         }
-        let open = path_rules.iter().filter(|it| !it.ingress.is_closed);
+        let open = path_rules.iter().filter(|it| !it.ingress.is_blocked);
         let built = Host {
             deep_subdomain_routes: Vec::new(),
             routes: path_rules
@@ -215,7 +218,7 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
                 .collect(),
             blocking_len: path_rules
                 .iter()
-                .rposition(|it| it.ingress.is_closed)
+                .rposition(|it| it.ingress.is_blocked)
                 .map_or(0, |last| last + 1),
             namespaces: open.map(|it| it.ingress.key.namespace.clone()).collect(),
         };
@@ -228,11 +231,13 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
     let (others, namespaces) = others.unwrap_or_default();
     for (host, built) in &mut routed {
         if let Some(parent) = host.strip_prefix("*.") {
-            // Deeper subdomains also belong to the wildcard's owner.
+            // Deeper subdomains also belong to the wildcard's owner, so they get the routes for unmatched hosts only if
+            // all namespaces behind those routes may use the wildcard.
             let is_permitted = namespaces
                 .iter()
                 .all(|it| owners.permits(context.view, it, host, port));
-            built.deep_subdomain_routes = below(parent, if is_permitted { &others } else { &[] });
+            built.deep_subdomain_routes =
+                deep_subdomain_routes(parent, if is_permitted { &others } else { &[] });
         }
     }
     routed
@@ -243,7 +248,7 @@ fn route(context: &Context<'_>, host: &str, path_rule: &PathRule<'_>) -> pb::Rou
         ingress, backend, ..
     } = path_rule;
     let mut route = match destination(context.scope, &ingress.key.namespace, backend) {
-        _ if ingress.is_closed => respond_with(403),
+        _ if ingress.is_blocked => respond_with(403),
         Some((service, port)) => default_route(context, service, port),
         None => respond_with(503),
     };
@@ -258,7 +263,7 @@ fn route(context: &Context<'_>, host: &str, path_rule: &PathRule<'_>) -> pb::Rou
         ..pb::RouteMatch::default()
     });
     trireme_xds::metadata::set_object(&mut route.metadata, &ingress.reference());
-    if !context.tls && !ingress.is_closed && ingress.redirects(host) {
+    if !context.tls && !ingress.is_blocked && ingress.redirects(host) {
         use pb::redirect_action::{RedirectResponseCode, SchemeRewriteSpecifier};
         route.action = Some(Action::Redirect(pb::RedirectAction {
             response_code: RedirectResponseCode::PermanentRedirect as i32,
@@ -282,18 +287,18 @@ fn destination<'a>(
     namespace: &str,
     backend: &networking::IngressBackend,
 ) -> Option<(&'a Service, &'a Port)> {
-    let named = backend.service.as_ref()?;
-    let mut service: &Service = scope.service(&host::service(&named.name, namespace))?;
+    let service_backend = backend.service.as_ref()?;
+    let mut service: &Service = scope.service(&host::service(&service_backend.name, namespace))?;
     if service.resolution == Resolution::Alias {
         service = scope.service(&service.external_name)?;
     }
-    let wanted = named.port.as_ref()?;
-    let name = wanted.name.as_deref().filter(|it| !it.is_empty());
+    let backend_port = service_backend.port.as_ref()?;
+    let name = backend_port.name.as_deref().filter(|it| !it.is_empty());
     let mut ports = service.ports.iter();
     let port = ports.find(|port| {
         let is_match = match name {
             Some(name) => port.name == name,
-            None => wanted.number.map(u32::try_from) == Some(Ok(port.number)),
+            None => backend_port.number.map(u32::try_from) == Some(Ok(port.number)),
         };
         is_match && port.protocol != Protocol::Udp
     });
@@ -302,7 +307,7 @@ fn destination<'a>(
 
 /// Returns the routes for names that are at least two labels below `parent`. They get the routes for unmatched hosts,
 /// and then 404.
-fn below(parent: &str, others: &[pb::Route]) -> Vec<pb::Route> {
+fn deep_subdomain_routes(parent: &str, others: &[pb::Route]) -> Vec<pb::Route> {
     let parent = parent.replace('.', "\\.");
     let deeper = StringMatch::Regex(format!("(?i).+\\.[^.]+\\.{parent}(:[0-9]+)?"));
     let deeper = pb::HeaderMatcher {

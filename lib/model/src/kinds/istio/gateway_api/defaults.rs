@@ -5,9 +5,11 @@ use serde_json::{Value, json};
 use crate::istio::gateway_api::GROUP;
 
 /// Sets the missing fields of every object at `path` from `defaults`. The path descends into every item of a list.
-fn fill(value: &mut Value, path: &str, defaults: &Value) {
+fn set_defaults(value: &mut Value, path: &str, defaults: &Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|it| fill(it, path, defaults)),
+        Value::Array(items) => items
+            .iter_mut()
+            .for_each(|it| set_defaults(it, path, defaults)),
         Value::Object(map) if path.is_empty() => {
             for (name, default) in defaults.as_object().into_iter().flatten() {
                 map.entry(name).or_insert_with(|| default.clone());
@@ -16,7 +18,7 @@ fn fill(value: &mut Value, path: &str, defaults: &Value) {
         Value::Object(map) => {
             let (first, rest) = path.split_once('.').unwrap_or((path, ""));
             if let Some(inner) = map.get_mut(first) {
-                fill(inner, rest, defaults);
+                set_defaults(inner, rest, defaults);
             }
         }
         _ => {}
@@ -24,32 +26,32 @@ fn fill(value: &mut Value, path: &str, defaults: &Value) {
 }
 
 pub fn gateway(spec: &mut Value) {
-    let mut at = |path: &str, defaults: Value| fill(spec, path, &defaults);
+    let mut default_at = |path: &str, defaults: Value| set_defaults(spec, path, &defaults);
     let secret = json!({"group": "", "kind": "Secret"});
     let valid = json!({"mode": "AllowValidOnly"});
-    at("addresses", json!({"type": "IPAddress"}));
-    at("allowedListeners", json!({"namespaces": {}}));
-    at("allowedListeners.namespaces", json!({"from": "None"}));
-    at("listeners", json!({"allowedRoutes": {}}));
-    at("listeners.allowedRoutes", json!({"namespaces": {}}));
-    at(
+    default_at("addresses", json!({"type": "IPAddress"}));
+    default_at("allowedListeners", json!({"namespaces": {}}));
+    default_at("allowedListeners.namespaces", json!({"from": "None"}));
+    default_at("listeners", json!({"allowedRoutes": {}}));
+    default_at("listeners.allowedRoutes", json!({"namespaces": {}}));
+    default_at(
         "listeners.allowedRoutes.namespaces",
         json!({"from": "Same"}),
     );
-    at("listeners.allowedRoutes.kinds", json!({"group": GROUP}));
-    at("listeners.tls", json!({"mode": "Terminate"}));
-    at("listeners.tls.certificateRefs", secret.clone());
-    at("tls.backend.clientCertificateRef", secret);
-    at("tls.frontend.default.validation", valid.clone());
-    at("tls.frontend.perPort.tls.validation", valid);
+    default_at("listeners.allowedRoutes.kinds", json!({"group": GROUP}));
+    default_at("listeners.tls", json!({"mode": "Terminate"}));
+    default_at("listeners.tls.certificateRefs", secret.clone());
+    default_at("tls.backend.clientCertificateRef", secret);
+    default_at("tls.frontend.default.validation", valid.clone());
+    default_at("tls.frontend.perPort.tls.validation", valid);
 }
 
 pub fn http_route(spec: &mut Value) {
-    let mut at = |path: &str, defaults: Value| fill(spec, path, &defaults);
-    at("", json!({"rules": [{}]}));
-    at("rules", json!({"matches": [{}]}));
-    at("rules.matches", json!({"path": {}}));
-    at(
+    let mut default_at = |path: &str, defaults: Value| set_defaults(spec, path, &defaults);
+    default_at("", json!({"rules": [{}]}));
+    default_at("rules", json!({"matches": [{}]}));
+    default_at("rules.matches", json!({"path": {}}));
+    default_at(
         "rules.matches.path",
         json!({"type": "PathPrefix", "value": "/"}),
     );
@@ -57,19 +59,20 @@ pub fn http_route(spec: &mut Value) {
 }
 
 pub fn route(spec: &mut Value) {
-    let mut at = |path: &str, defaults: Value| fill(spec, path, &defaults);
+    let mut default_at = |path: &str, defaults: Value| set_defaults(spec, path, &defaults);
     let service = json!({"group": "", "kind": "Service"});
-    at("parentRefs", json!({"group": GROUP, "kind": "Gateway"}));
-    at("rules.backendRefs", service.clone());
-    at("rules.backendRefs", json!({"weight": 1}));
+    default_at("parentRefs", json!({"group": GROUP, "kind": "Gateway"}));
+    default_at("rules.backendRefs", service.clone());
+    default_at("rules.backendRefs", json!({"weight": 1}));
     for field in ["headers", "queryParams", "method"] {
-        at(&format!("rules.matches.{field}"), json!({"type": "Exact"}));
+        default_at(&format!("rules.matches.{field}"), json!({"type": "Exact"}));
     }
     for filters in ["rules.filters", "rules.backendRefs.filters"] {
-        let mut of = |path: &str, defaults: Value| at(&format!("{filters}.{path}"), defaults);
-        of("requestMirror.backendRef", service.clone());
-        of("requestMirror.fraction", json!({"denominator": 100}));
-        of("requestRedirect", json!({"statusCode": 302}));
-        of("cors", json!({"maxAge": 5}));
+        let mut default_filter =
+            |path: &str, defaults: Value| default_at(&format!("{filters}.{path}"), defaults);
+        default_filter("requestMirror.backendRef", service.clone());
+        default_filter("requestMirror.fraction", json!({"denominator": 100}));
+        default_filter("requestRedirect", json!({"statusCode": 302}));
+        default_filter("cors", json!({"maxAge": 5}));
     }
 }

@@ -25,15 +25,15 @@ impl Topology {
             names: vec!["bridge"],
         };
         topology::create_namespace(&lab.path("bridge")).unwrap();
-        let within = |address: Ipv4Addr| trireme_network::Cidr::new(address, 24).unwrap();
-        let bridge = within(Ipv4Addr::new(10, 99, 0, 1));
+        let in_subnet = |address: Ipv4Addr| trireme_network::Cidr::new(address, 24).unwrap();
+        let bridge = in_subnet(Ipv4Addr::new(10, 99, 0, 1));
         lab.run("bridge", || topology::create_bridge("br0", bridge))
             .unwrap();
         for (name, address) in machines {
             let path = lab.path(name);
             topology::create_namespace(&path).unwrap();
             lab.names.push(*name);
-            let address = within(*address);
+            let address = in_subnet(*address);
             let connect = || topology::connect("br0", &path, name, "eth0", address, None);
             lab.run("bridge", connect).unwrap();
         }
@@ -72,11 +72,11 @@ struct Node {
 }
 
 impl Node {
-    fn start(runtime: &Runtime, path: &Path, own: Ipv4Addr, assignment: Assignment) -> Node {
+    fn start(runtime: &Runtime, path: &Path, node_ip: Ipv4Addr, assignment: Assignment) -> Node {
         let (sender, assignments) = watch::channel(Assignments::default());
         let (event_sender, events) = mpsc::channel(100);
         let announcer = Announcer {
-            address: (own, 10250).into(),
+            address: (node_ip, 10250).into(),
             assignments,
             events: event_sender,
         };
@@ -111,8 +111,8 @@ fn arp_responders(client: &ArpSocket) -> BTreeSet<MacAddress> {
         let mut sockets = [PollFd::new(client.as_fd(), PollFlags::POLLIN)];
         poll(&mut sockets, PollTimeout::from(10_u8)).unwrap();
         while let Some(packet) = client.receive().unwrap() {
-            let answers = packet.operation == Operation::Reply && packet.target == CLIENT;
-            if answers && packet.sender == BALANCER {
+            let is_reply = packet.operation == Operation::Reply && packet.target == CLIENT;
+            if is_reply && packet.sender == BALANCER {
                 found.insert(packet.sender_hardware);
             }
         }
@@ -122,14 +122,14 @@ fn arp_responders(client: &ArpSocket) -> BTreeSet<MacAddress> {
 
 /// Waits until only `node` replies, and returns the elapsed time.
 fn wait_for_owner(client: &ArpSocket, node: MacAddress) -> Duration {
-    let began = Instant::now();
+    let started = Instant::now();
     while arp_responders(client) != BTreeSet::from([node]) {
         assert!(
-            began.elapsed() < TIMEOUT,
+            started.elapsed() < TIMEOUT,
             "timed out waiting for the node to take over the address"
         );
     }
-    began.elapsed()
+    started.elapsed()
 }
 
 fn is_root() -> bool {
@@ -149,34 +149,34 @@ fn fails_over_within_a_second_and_fails_back() {
     let lab = Topology::new(&[("one", one), ("two", two), ("client", CLIENT)]);
     let runtime = Runtime::new().unwrap();
     let (client, _) = lab.listen("client");
-    let ((at_one, link_one), (at_two, link_two)) = (lab.listen("one"), lab.listen("two"));
-    let (at_one, at_two) = (at_one.hardware().unwrap(), at_two.hardware().unwrap());
-    let assignment = |rank: u8, before: Vec<SocketAddr>, link: u32| Assignment {
+    let ((mac_one, link_one), (mac_two, link_two)) = (lab.listen("one"), lab.listen("two"));
+    let (mac_one, mac_two) = (mac_one.hardware().unwrap(), mac_two.hardware().unwrap());
+    let assignment = |rank: u8, predecessors: Vec<SocketAddr>, link: u32| Assignment {
         rank,
-        predecessors: before,
+        predecessors,
         links: vec![link],
     };
     // The standby starts alone. Then a node that outranks it is added.
-    let alone = assignment(0, Vec::new(), link_two);
-    let mut standby = Node::start(&runtime, &lab.path("two"), two, alone);
-    wait_for_owner(&client, at_two);
-    let behind = assignment(1, vec![(one, 10250).into()], link_two);
-    let behind = Arc::new(BTreeMap::from([(BALANCER, behind)]));
-    standby.assignments.send_replace(behind);
+    let sole_assignment = assignment(0, Vec::new(), link_two);
+    let mut standby = Node::start(&runtime, &lab.path("two"), two, sole_assignment);
+    wait_for_owner(&client, mac_two);
+    let standby_assignment = assignment(1, vec![(one, 10250).into()], link_two);
+    let standby_assignment = Arc::new(BTreeMap::from([(BALANCER, standby_assignment)]));
+    standby.assignments.send_replace(standby_assignment);
     // Use the best of three runs, because load on the machine can only slow a failover down.
-    let mut took = Vec::new();
+    let mut durations = Vec::new();
     for _ in 0..3 {
-        let began = runtime.block_on(standby.events.recv());
-        assert_eq!(began, Some(AnnouncerEvent::Started(BALANCER)));
+        let started = runtime.block_on(standby.events.recv());
+        assert_eq!(started, Some(AnnouncerEvent::Started(BALANCER)));
         let first = assignment(0, Vec::new(), link_one);
         let node = Node::start(&runtime, &lab.path("one"), one, first);
-        wait_for_owner(&client, at_one);
+        wait_for_owner(&client, mac_one);
         node.stop();
-        took.push(wait_for_owner(&client, at_two));
+        durations.push(wait_for_owner(&client, mac_two));
     }
     assert!(
-        took.iter().min() < Some(&Duration::from_secs(1)),
-        "{took:?}"
+        durations.iter().min() < Some(&Duration::from_secs(1)),
+        "{durations:?}"
     );
     standby.stop();
     assert!(arp_responders(&client).is_empty());

@@ -60,7 +60,7 @@ impl Cluster {
             },
             links: Links {
                 on_link: on_link.chain([(ADDRESS, 2)]).collect(),
-                named: BTreeMap::from([("eth1".into(), 3)]),
+                by_name: BTreeMap::from([("eth1".into(), 3)]),
             },
         }
     }
@@ -73,21 +73,21 @@ impl Cluster {
             .insert("it".into(), advertisement);
     }
 
-    fn assignment_of(&self, own: &str, address: Ipv4Addr) -> Option<Assignment> {
+    fn assignment_of(&self, node_name: &str, address: Ipv4Addr) -> Option<Assignment> {
         let owners = owners(&self.services);
         let mut links = self.links.clone();
-        if own == "n9" {
+        if node_name == "n9" {
             links.on_link.clear();
         }
-        let mut orders = assignments(
+        let mut assigned = assignments(
             &owners,
             &self.services,
             &self.candidates,
             &self.config,
             &links,
-            own,
+            node_name,
         );
-        orders.remove(&address)
+        assigned.remove(&address)
     }
 
     /// Returns the nodes assigned to the address, in rank order.
@@ -141,7 +141,10 @@ fn addresses_spread_over_the_nodes() {
     assert_eq!(primaries.values().sum::<usize>(), count);
     // The average is seven addresses per node.
     assert_eq!(primaries.len(), 8, "{primaries:?}");
-    assert!(primaries.values().all(|own| *own <= 16), "{primaries:?}");
+    assert!(
+        primaries.values().all(|node_name| *node_name <= 16),
+        "{primaries:?}"
+    );
 }
 
 #[test]

@@ -17,7 +17,7 @@ struct Cluster {
 
 impl Cluster {
     fn state(&self) -> ClusterState {
-        let subject = |pod: &Value| Some((meta::uid(pod).to_owned(), Subject::read(pod)?));
+        let subject = |pod: &Value| Some((meta::uid(pod).to_owned(), PolicyPod::read(pod)?));
         let name = |object: &Value| meta::name(object).to_owned();
         let key = |policy: &Value| (meta::namespace(policy).to_owned(), name(policy));
         let own = |pod: &&Value| pod["spec"]["nodeName"] == "n1";
@@ -57,13 +57,13 @@ impl Cluster {
             };
             let isolating: Vec<&Value> = self.policies.iter().filter(isolates).collect();
             let lets = |policy: &&Value, rule: &Value| {
-                let given = items(&rule[peers]);
-                let by_peer = given.is_empty()
-                    || given
+                let rule_port = items(&rule[peers]);
+                let by_peer = rule_port.is_empty()
+                    || rule_port
                         .iter()
                         .any(|one| self.is_peer(one, &policy["metadata"]["namespace"], peer));
                 let ports = items(&rule["ports"]);
-                let is_port = |given: &Value| self.is_port(given, to, protocol, port);
+                let is_port = |rule_port: &Value| self.is_port(rule_port, to, protocol, port);
                 by_peer && (ports.is_empty() || ports.iter().any(is_port))
             };
             isolating.is_empty()
@@ -100,21 +100,21 @@ impl Cluster {
         by_namespace && selector.is_none_or(|selector| selects(selector, pod))
     }
 
-    fn is_port(&self, given: &Value, to: IpAddr, protocol: &str, port: u16) -> bool {
-        if given["protocol"] != protocol {
+    fn is_port(&self, rule_port: &Value, to: IpAddr, protocol: &str, port: u16) -> bool {
+        if rule_port["protocol"] != protocol {
             return false;
         }
-        let Some(wanted) = given.get("port") else {
+        let Some(expected) = rule_port.get("port") else {
             return true;
         };
-        if let Some(first) = wanted.as_u64() {
-            let last = given["endPort"].as_u64().unwrap_or(first);
+        if let Some(first) = expected.as_u64() {
+            let last = rule_port["endPort"].as_u64().unwrap_or(first);
             return (first..=last).contains(&u64::from(port));
         }
         let containers = self.pod_at(to).map(|pod| items(&pod["spec"]["containers"]));
         let ports = containers.into_iter().flatten();
         ports.flat_map(|it| items(&it["ports"])).any(|it| {
-            it["name"] == *wanted && it["protocol"] == protocol && it["containerPort"] == port
+            it["name"] == *expected && it["protocol"] == protocol && it["containerPort"] == port
         })
     }
 }
@@ -137,20 +137,24 @@ fn selects(selector: &Value, object: &Value) -> bool {
         .all(|holds| holds)
 }
 
-fn one<T: Clone>(random: &mut StdRng, among: &[T]) -> T {
+fn choose<T: Clone>(random: &mut StdRng, among: &[T]) -> T {
     among[random.random_range(0..among.len())].clone()
 }
 
-fn some(random: &mut StdRng, most: usize, make: impl Fn(&mut StdRng) -> Value) -> Value {
-    let count = random.random_range(0..=most);
-    (0..count).map(|_| make(random)).collect()
+fn random_list(
+    random: &mut StdRng,
+    max_len: usize,
+    generate: impl Fn(&mut StdRng) -> Value,
+) -> Value {
+    let count = random.random_range(0..=max_len);
+    (0..count).map(|_| generate(random)).collect()
 }
 
 fn selector(random: &mut StdRng) -> Value {
     let expression = |operator: &str| json!({"matchExpressions": [{"key": "app", "operator": operator, "values": ["a", "c"]}]});
     let exists =
         |operator: &str| json!({"matchExpressions": [{"key": "app", "operator": operator}]});
-    one(
+    choose(
         random,
         &[
             json!({}),
@@ -171,7 +175,7 @@ fn peer(random: &mut StdRng) -> Value {
         0 => json!({"podSelector": selector(random)}),
         1 => json!({"namespaceSelector": selector(random)}),
         2 => json!({"podSelector": selector(random), "namespaceSelector": selector(random)}),
-        _ => one(
+        _ => choose(
             random,
             &[
                 block("0.0.0.0/0", &["10.42.0.0/16"]),
@@ -185,7 +189,7 @@ fn peer(random: &mut StdRng) -> Value {
 }
 
 fn port(random: &mut StdRng) -> Value {
-    let mut port = one(
+    let mut port = choose(
         random,
         &[
             json!({}),
@@ -194,22 +198,22 @@ fn port(random: &mut StdRng) -> Value {
             json!({"port": "web"}),
         ],
     );
-    port["protocol"] = one(random, &["TCP", "UDP"]).into();
+    port["protocol"] = choose(random, &["TCP", "UDP"]).into();
     port
 }
 
 fn policy(random: &mut StdRng, name: usize) -> Value {
     let rule = |random: &mut StdRng, peers: &str| {
-        let mut rule = json!({"ports": some(random, 2, port)});
-        rule[peers] = some(random, 2, peer);
+        let mut rule = json!({"ports": random_list(random, 2, port)});
+        rule[peers] = random_list(random, 2, peer);
         rule
     };
     let mut policy = json!({
-        "metadata": {"name": name.to_string(), "namespace": one(random, &["x", "y"])},
+        "metadata": {"name": name.to_string(), "namespace": choose(random, &["x", "y"])},
         "spec": {
             "podSelector": selector(random),
-            "ingress": some(random, 2, |random| rule(random, "from")),
-            "egress": some(random, 2, |random| rule(random, "to")),
+            "ingress": random_list(random, 2, |random| rule(random, "from")),
+            "egress": random_list(random, 2, |random| rule(random, "to")),
         },
     });
     if random.random_bool(0.5) {
@@ -219,31 +223,31 @@ fn policy(random: &mut StdRng, name: usize) -> Value {
     policy
 }
 
-fn at(number: usize, phase: &str) -> Value {
+fn pod_status(number: usize, phase: &str) -> Value {
     let (ipv4, ipv6) = (format!("10.42.0.{number}"), format!("fd42::{number}"));
     json!({"podIP": ipv4, "podIPs": [{"ip": ipv4}, {"ip": ipv6}], "phase": phase})
 }
 
 fn cluster(random: &mut StdRng) -> Cluster {
     let labels = [json!({"app": "a"}), json!({"app": "b"}), json!({})];
-    let namespace = |name: &str, random: &mut StdRng| json!({"metadata": {"name": name, "labels": one(random, &labels)}});
+    let namespace = |name: &str, random: &mut StdRng| json!({"metadata": {"name": name, "labels": choose(random, &labels)}});
     let pod = |number: usize, random: &mut StdRng| {
         json!({
             "metadata": {
                 "name": number.to_string(),
                 "uid": number.to_string(),
-                "namespace": one(random, &["x", "y"]),
-                "labels": one(random, &labels),
+                "namespace": choose(random, &["x", "y"]),
+                "labels": choose(random, &labels),
             },
             "spec": {
-                "nodeName": one(random, &["n1", "n2"]),
+                "nodeName": choose(random, &["n1", "n2"]),
                 "containers": [{"ports": [{
-                    "name": one(random, &["web", "other"]),
-                    "containerPort": one(random, &[80, 8080]),
-                    "protocol": one(random, &["TCP", "UDP"]),
+                    "name": choose(random, &["web", "other"]),
+                    "containerPort": choose(random, &[80, 8080]),
+                    "protocol": choose(random, &["TCP", "UDP"]),
                 }]}],
             },
-            "status": at(number + 2, "Running"),
+            "status": pod_status(number + 2, "Running"),
         })
     };
     let policies = random.random_range(0..5);
@@ -274,13 +278,13 @@ fn assert_matches_reference<A: Address>(pods: impl Iterator<Item = A>, outside: 
             .flat_map(|from| addresses.iter().map(move |to| (*from, *to)))
         {
             for (protocol, port) in [("TCP", 80), ("TCP", 8080), ("UDP", 80), ("UDP", 82)] {
-                let wanted = cluster.allows(from.into(), to.into(), protocol, port);
+                let expected = cluster.allows(from.into(), to.into(), protocol, port);
                 let found = rules.allows(from, to, Protocol::parse(protocol).unwrap(), port);
                 assert_eq!(
-                    found, wanted,
+                    found, expected,
                     "seed {seed}: {from} to {to}, {protocol} {port}: {cluster:#?} {rules:#?}"
                 );
-                *(if wanted { &mut allowed } else { &mut denied }) += 1;
+                *(if expected { &mut allowed } else { &mut denied }) += 1;
             }
         }
     }
@@ -296,7 +300,7 @@ fn pods_are_set_elements_except_terminated_and_host_network() {
         json!({
             "metadata": {"uid": number.to_string(), "namespace": "x", "labels": {"app": "a"}},
             "spec": {"nodeName": node},
-            "status": at(number.into(), "Running"),
+            "status": pod_status(number.into(), "Running"),
         })
     };
     let mut policy = json!({

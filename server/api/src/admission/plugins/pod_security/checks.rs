@@ -44,14 +44,14 @@ const fn baseline(name: &'static str, run: fn(Subject<'_>, u32) -> Option<Violat
 
 const fn restricted(
     since: u32,
-    instead_of: &'static str,
+    overrides: &'static str,
     run: fn(Subject<'_>, u32) -> Option<Violation>,
 ) -> Check {
     Check {
         name: "",
         level: Level::Restricted,
         since,
-        overrides: instead_of,
+        overrides,
         run,
     }
 }
@@ -185,11 +185,11 @@ fn app_armor(subject: Subject<'_>, _: u32) -> Option<Violation> {
     let mut bad = |context: &Value| {
         let profile = &context["appArmorProfile"];
         let kind = text(&profile["type"]);
-        let wrong = !profile.is_null() && !matches!(kind, "RuntimeDefault" | "Localhost");
-        if wrong {
+        let forbidden_value = !profile.is_null() && !matches!(kind, "RuntimeDefault" | "Localhost");
+        if forbidden_value {
             values.insert(kind.to_owned());
         }
-        wrong
+        forbidden_value
     };
     let pod = bad(subject.context());
     let names = subject.containers_where(|container| bad(&container["securityContext"]));
@@ -233,13 +233,13 @@ fn added<'a>(subject: Subject<'a>, allowed: &[&str]) -> Option<String> {
     let names = subject.containers_where(|container| {
         let before = found.len();
         let add = items(&container["securityContext"]["capabilities"]["add"]);
-        let wrong: Vec<&str> = add
+        let forbidden_value: Vec<&str> = add
             .iter()
             .map(text)
             .filter(|name| !allowed.contains(name))
             .collect();
-        found.extend(wrong.iter().copied());
-        found.len() > before || !wrong.is_empty()
+        found.extend(forbidden_value.iter().copied());
+        found.len() > before || !forbidden_value.is_empty()
     });
     (!names.is_empty()).then(|| {
         format!(
@@ -360,13 +360,13 @@ fn volume_types(subject: Subject<'_>, _: u32) -> Option<Violation> {
 fn host_ports(subject: Subject<'_>, _: u32) -> Option<Violation> {
     let mut ports = BTreeSet::new();
     let names = subject.containers_where(|container| {
-        let taken = items(&container["ports"])
+        let host_ports_used = items(&container["ports"])
             .iter()
             .filter_map(|port| port["hostPort"].as_i64())
             .filter(|port| *port != 0);
-        let taken: Vec<String> = taken.map(|port| port.to_string()).collect();
-        ports.extend(taken.iter().cloned());
-        !taken.is_empty()
+        let host_ports_used: Vec<String> = host_ports_used.map(|port| port.to_string()).collect();
+        ports.extend(host_ports_used.iter().cloned());
+        !host_ports_used.is_empty()
     });
     if names.is_empty() {
         return None;
@@ -392,14 +392,14 @@ fn probe_hosts(subject: Subject<'_>, _: u32) -> Option<Violation> {
             &lifecycle["postStart"],
             &lifecycle["preStop"],
         ];
-        let named: Vec<&str> = handlers
+        let probe_host_names: Vec<&str> = handlers
             .into_iter()
             .flat_map(|handler| [&handler["httpGet"]["host"], &handler["tcpSocket"]["host"]])
             .map(text)
             .filter(|host| !host.is_empty())
             .collect();
-        hosts.extend(named.iter().copied());
-        !named.is_empty()
+        hosts.extend(probe_host_names.iter().copied());
+        !probe_host_names.is_empty()
     });
     if names.is_empty() {
         return None;
@@ -440,9 +440,9 @@ fn proc_mount(subject: Subject<'_>, _: u32) -> Option<Violation> {
     let mut kinds = BTreeSet::new();
     let names = subject.containers_where(|container| {
         let kind = container["securityContext"]["procMount"].as_str();
-        let wrong = kind.filter(|kind| *kind != "Default");
-        kinds.extend(wrong);
-        wrong.is_some()
+        let forbidden_value = kind.filter(|kind| *kind != "Default");
+        kinds.extend(forbidden_value);
+        forbidden_value.is_some()
     });
     let offenders = setters(false, &names)?;
     let kinds = quoted(kinds);
@@ -503,11 +503,11 @@ fn seccomp(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     let mut values = BTreeSet::new();
     let mut bad = |context: &Value| {
         let profile = &context["seccompProfile"];
-        let wrong = !profile.is_null() && !is_confined(profile);
-        if wrong {
+        let forbidden_value = !profile.is_null() && !is_confined(profile);
+        if forbidden_value {
             values.insert(text(&profile["type"]).to_owned());
         }
-        wrong
+        forbidden_value
     };
     let pod = bad(subject.context());
     let names = subject.containers_where(|container| bad(&container["securityContext"]));
@@ -523,11 +523,11 @@ fn seccomp(subject: Subject<'_>, minor: u32) -> Option<Violation> {
 fn seccomp_annotations(subject: Subject<'_>) -> Option<Violation> {
     const POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
     const CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
-    let of_containers = subject
+    let container_keys = subject
         .containers()
         .map(|container| format!("{CONTAINER}{}", text(&container["name"])));
     let forbidden: BTreeSet<String> = std::iter::once(POD.to_owned())
-        .chain(of_containers)
+        .chain(container_keys)
         .filter_map(|key| {
             let value = subject.metadata["annotations"][&key].as_str()?;
             let allowed = matches!(value, "runtime/default" | "docker/default");
@@ -549,9 +549,9 @@ fn required_seccomp(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     if subject.is_windows(minor) {
         return None;
     }
-    let wrong = seccomp(subject, minor);
-    if wrong.is_some() || is_confined(&subject.context()["seccompProfile"]) {
-        return wrong;
+    let forbidden_value = seccomp(subject, minor);
+    if forbidden_value.is_some() || is_confined(&subject.context()["seccompProfile"]) {
+        return forbidden_value;
     }
     let names = subject
         .containers_where(|container| container["securityContext"]["seccompProfile"].is_null());
@@ -619,9 +619,11 @@ fn run_as_non_root(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     if minor >= 35 && subject.has_user_namespace() {
         return None;
     }
-    let own = |container: &Value| container["securityContext"]["runAsNonRoot"].as_bool();
+    let container_setting =
+        |container: &Value| container["securityContext"]["runAsNonRoot"].as_bool();
     let pod = subject.context()["runAsNonRoot"].as_bool();
-    let explicit_false = subject.containers_where(|container| own(container) == Some(false));
+    let explicit_false =
+        subject.containers_where(|container| container_setting(container) == Some(false));
     if let Some(offenders) = setters(pod == Some(false), &explicit_false) {
         return violation(
             REASON,
@@ -631,7 +633,7 @@ fn run_as_non_root(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     if pod == Some(true) {
         return None;
     }
-    let unset = subject.containers_where(|container| own(container).is_none());
+    let unset = subject.containers_where(|container| container_setting(container).is_none());
     let offenders = setters(false, &unset)?;
     violation(
         REASON,

@@ -95,15 +95,15 @@ impl Policy {
                     fallback
                 });
             }
-            let given = labels[&version_key].as_str();
-            if let Some(text) = given {
+            let version_label = labels[&version_key].as_str();
+            if let Some(text) = version_label {
                 standard.minor = version(text).unwrap_or_else(|| {
                     add_error(&version_key, text, "must be \"latest\" or \"v1.x\"");
                     None
                 });
             }
             let is_valid = level.is_some_and(|text| Level::parse(text).is_some());
-            (standard, level.is_some(), given.is_some(), is_valid)
+            (standard, level.is_some(), version_label.is_some(), is_valid)
         };
         let (enforce, _, _, is_valid) = read("enforce", Level::Restricted);
         let (audit, ..) = read("audit", Level::Privileged);

@@ -22,14 +22,14 @@ pub(super) struct AvailableRange {
 }
 
 fn ranges_of(object: &Value) -> Vec<IpRange> {
-    let given = spec_strings(object, "cidrs");
-    given.iter().filter_map(|it| it.parse().ok()).collect()
+    let cidrs = spec_strings(object, "cidrs");
+    cidrs.iter().filter_map(|it| it.parse().ok()).collect()
 }
 
 /// Returns the available ranges in allocation order.
 pub(super) fn available_ranges(context: &AdmissionContext) -> Result<Vec<AvailableRange>, Status> {
-    let own = context.service_network.ranges();
-    let mut ranges: Vec<AvailableRange> = own
+    let configured = context.service_network.ranges();
+    let mut ranges: Vec<AvailableRange> = configured
         .map(|range| AvailableRange {
             range,
             source: None,
@@ -93,7 +93,8 @@ pub(super) fn pick(
     Ok(None)
 }
 
-/// Makes the commit conditional on the IP not being reserved, and its ServiceCIDR not being deleted, in the meantime.
+/// Adds commit preconditions, so that the write fails if an IPAddress concurrently reserves the IP or its ServiceCIDR
+/// is concurrently deleted.
 pub(super) fn add_preconditions(review: &mut Review<'_>, address: IpAddr) -> Result<(), Status> {
     let (context, key) = (review.context(), object_key(address));
     let revision = match context.store.read(&key)? {
@@ -120,14 +121,14 @@ pub(super) fn admit_ip_address(review: &mut Review<'_>) -> Result<(), Status> {
         return Ok(());
     }
     let key = address_key(address);
-    let Some(taken) = review.context().store.read(&key)? else {
+    let Some(allocation) = review.context().store.read(&key)? else {
         review.require_revision(key, 0);
         return Ok(());
     };
     if review.creates() {
         return Err(Status::already_exists(IP_ADDRESS, review.name()));
     }
-    let owner = String::from_utf8_lossy(&taken.raw);
+    let owner = String::from_utf8_lossy(&allocation.raw);
     let (namespace, name) = SERVICE.parse_key(&owner).unwrap_or_default();
     let message = format!(
         "the IP is allocated to service {namespace}/{name}, so its {MANAGED_BY_LABEL} label cannot be changed"
@@ -139,18 +140,17 @@ pub(super) fn admit_ip_address(review: &mut Review<'_>) -> Result<(), Status> {
 /// families.
 pub(super) fn admit_service_cidr(review: &Review<'_>) -> Result<(), Status> {
     let name = review.name();
-    let own: Vec<IpRange> = review.context().service_network.ranges().collect();
+    let configured: Vec<IpRange> = review.context().service_network.ranges().collect();
     let before = review.old.map(ranges_of).unwrap_or_default();
     let mut added = ranges_of(review.object());
     added.retain(|range| !before.contains(range));
     let diverges =
-        review.operation() == Operation::Delete || added.iter().any(|it| !own.contains(it));
+        review.operation() == Operation::Delete || added.iter().any(|it| !configured.contains(it));
     if name == DEFAULT_SERVICE_CIDR && diverges {
-        let message =
-            "it mirrors the servers' --service-cidr; create another ServiceCIDR to add addresses";
+        let message = "the default ServiceCIDR mirrors the servers' --service-cidr; create another ServiceCIDR to add addresses";
         return Err(Status::forbidden(SERVICE_CIDR, name, message));
     }
-    let is_served = |range: &&IpRange| own.iter().any(|it| it.family() == range.family());
+    let is_served = |range: &&IpRange| configured.iter().any(|it| it.family() == range.family());
     let Some(range) = added.iter().find(|range| !is_served(range)) else {
         return Ok(());
     };

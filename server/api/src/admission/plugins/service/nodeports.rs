@@ -13,7 +13,7 @@ use crate::admission::AdmissionContext;
 
 pub(super) fn node_ports(
     context: &AdmissionContext,
-    held: &BTreeSet<String>,
+    old_keys: &BTreeSet<String>,
     service: &mut Value,
     rng: &mut impl Rng,
     errors: &mut Vec<FieldError>,
@@ -43,13 +43,13 @@ pub(super) fn node_ports(
         return Ok(());
     };
     for (index, port) in list.iter_mut().enumerate() {
-        let given = node_port(port);
+        let requested = node_port(port);
         let field = format!("spec.ports[{index}].nodePort");
-        if given == 0 {
+        if requested == 0 {
             let number = port.get("port").and_then(Value::as_i64).unwrap_or(0);
             let shared = chosen
                 .iter()
-                .find(|(of, _)| *of == number)
+                .find(|(service_port, _)| *service_port == number)
                 .map(|(_, port)| *port);
             let picked = match shared {
                 _ if !automatic => continue,
@@ -70,19 +70,20 @@ pub(super) fn node_ports(
                     "failed to allocate a nodePort: range is full",
                 )),
             }
-        } else if !held.contains(&port_key(given)) {
-            let in_range = u16::try_from(given).is_ok_and(|given| range.contains(&given));
+        } else if !old_keys.contains(&port_key(requested)) {
+            let in_range =
+                u16::try_from(requested).is_ok_and(|requested| range.contains(&requested));
             if !in_range {
                 let message = format!(
                     "provided port is not in the valid range. The range of valid ports is {}-{}",
                     range.start(),
                     range.end()
                 );
-                errors.push(FieldError::invalid(field, given, message));
-            } else if context.store.read(&port_key(given))?.is_some() {
+                errors.push(FieldError::invalid(field, requested, message));
+            } else if context.store.read(&port_key(requested))?.is_some() {
                 errors.push(FieldError::invalid(
                     field,
-                    given,
+                    requested,
                     "provided port is already allocated",
                 ));
             }
@@ -121,7 +122,7 @@ fn pick_port(
 /// has local endpoints.
 pub(super) fn health_check_node_port(
     context: &AdmissionContext,
-    held: &BTreeSet<String>,
+    old_keys: &BTreeSet<String>,
     service: &mut Value,
     rng: &mut impl Rng,
     errors: &mut Vec<FieldError>,
@@ -132,30 +133,30 @@ pub(super) fn health_check_node_port(
         return Ok(());
     }
     let used: BTreeSet<i64> = ports(service).iter().map(node_port).collect();
-    let given = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
-    let (range, key) = (&context.node_port_range, port_key(given));
-    let message = if given == 0 {
+    let requested = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
+    let (range, key) = (&context.node_port_range, port_key(requested));
+    let message = if requested == 0 {
         if let Some(picked) = pick_port(context, &used, rng)? {
             service["spec"]["healthCheckNodePort"] = picked.into();
             return Ok(());
         }
         "failed to allocate a nodePort: range is full".to_owned()
-    } else if held.contains(&key) && !used.contains(&given) {
+    } else if old_keys.contains(&key) && !used.contains(&requested) {
         return Ok(());
-    } else if !u16::try_from(given).is_ok_and(|given| range.contains(&given)) {
+    } else if !u16::try_from(requested).is_ok_and(|requested| range.contains(&requested)) {
         format!(
             "provided port is not in the valid range. The range of valid ports is {}-{}",
             range.start(),
             range.end()
         )
-    } else if used.contains(&given) || context.store.read(&key)?.is_some() {
+    } else if used.contains(&requested) || context.store.read(&key)?.is_some() {
         "provided port is already allocated".to_owned()
     } else {
         return Ok(());
     };
     errors.push(FieldError::invalid(
         "spec.healthCheckNodePort",
-        given,
+        requested,
         message,
     ));
     Ok(())

@@ -140,22 +140,22 @@ impl Index {
             return;
         }
         let node: Arc<str> = node.into();
-        let mut refers = references(&object);
-        refers.sort();
-        refers.dedup();
-        let refers = refers.into_iter().map(|reference| {
+        let mut pod_references = references(&object);
+        pod_references.sort();
+        pod_references.dedup();
+        let pod_references = pod_references.into_iter().map(|reference| {
             let index = self.uses.get_key_value(&reference);
             let reference = index.map_or_else(|| Arc::new(reference), |(index, _)| index.clone());
             let users = self.uses.entry(reference.clone()).or_default();
             *users.entry(node.clone()).or_default() += 1;
             reference
         });
-        let refers = refers.collect();
+        let pod_references = pod_references.collect();
         self.pods.insert(
             key.clone(),
             Pod {
                 node,
-                references: refers,
+                references: pod_references,
             },
         );
     }
@@ -190,12 +190,12 @@ impl Index {
     pub fn is_referenced(
         &self,
         node: &str,
-        what: ReferenceKind,
+        kind: ReferenceKind,
         namespace: &str,
         name: &str,
     ) -> bool {
         let reference = Reference {
-            kind: what,
+            kind,
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         };
@@ -253,10 +253,10 @@ fn volume(volume: &Value) -> Option<Volume> {
 fn references(pod: &Value) -> Vec<Reference> {
     let (namespace, spec) = (meta::namespace(pod), &pod["spec"]);
     let mut found = Vec::new();
-    let mut add = |what, name: &Value| {
+    let mut add = |kind, name: &Value| {
         if let Some(name) = name.as_str().filter(|name| !name.is_empty()) {
             found.push(Reference {
-                kind: what,
+                kind,
                 namespace: namespace.to_owned(),
                 name: name.to_owned(),
             });
@@ -346,21 +346,21 @@ mod tests {
         let mut index = Index::default();
         let (key, value) = pod("p", "a");
         index.put(&key, &value);
-        let refers = |what, name: &str| index.is_referenced("a", what, "n", name);
+        let pod_references = |kind, name: &str| index.is_referenced("a", kind, "n", name);
         for name in ["pull", "s1", "s2", "s3", "s4", "s5"] {
-            assert!(refers(ReferenceKind::Secret, name), "{name}");
-            assert!(!refers(ReferenceKind::ConfigMap, name), "{name}");
+            assert!(pod_references(ReferenceKind::Secret, name), "{name}");
+            assert!(!pod_references(ReferenceKind::ConfigMap, name), "{name}");
         }
         for name in ["c1", "c2", "c3", "c4"] {
-            assert!(refers(ReferenceKind::ConfigMap, name), "{name}");
+            assert!(pod_references(ReferenceKind::ConfigMap, name), "{name}");
         }
         for name in ["data", "p-scratch"] {
-            assert!(refers(ReferenceKind::Claim, name), "{name}");
+            assert!(pod_references(ReferenceKind::Claim, name), "{name}");
         }
-        assert!(!refers(ReferenceKind::Claim, "scratch"));
-        assert!(refers(ReferenceKind::ServiceAccount, "robot"));
-        assert!(!refers(ReferenceKind::ServiceAccount, "default"));
-        assert!(!refers(ReferenceKind::Secret, "other"));
+        assert!(!pod_references(ReferenceKind::Claim, "scratch"));
+        assert!(pod_references(ReferenceKind::ServiceAccount, "robot"));
+        assert!(!pod_references(ReferenceKind::ServiceAccount, "default"));
+        assert!(!pod_references(ReferenceKind::Secret, "other"));
         assert!(!index.is_referenced("b", ReferenceKind::Secret, "n", "s1"));
         assert!(!index.is_referenced("a", ReferenceKind::Secret, "m", "s1"));
     }

@@ -19,7 +19,7 @@ const MAX_PAGE_BYTES: usize = 2 << 20;
 async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listing, Status> {
     let (labels, fields) = (&request.label_selector, &request.field_selector);
     let (target, selection) = call
-        .selected(&request.resource, &request.namespace, labels, fields)
+        .target_with_selection(&request.resource, &request.namespace, labels, fields)
         .await?;
     let request = ListRequest {
         target,
@@ -90,7 +90,7 @@ pub(super) async fn delete(
 ) -> Result<v1::ListReply, Status> {
     let (labels, fields) = (&request.label_selector, &request.field_selector);
     let (target, selection) = call
-        .selected(&request.resource, &request.namespace, labels, fields)
+        .target_with_selection(&request.resource, &request.namespace, labels, fields)
         .await?;
     let policy = &request.propagation_policy;
     let options = delete_options(request.grace_period_seconds, policy, request.dry_run)?;

@@ -1,7 +1,7 @@
 //! Allocation-free formatting and parsing of decimal numbers.
 
 /// Appends `value` in decimal.
-pub(crate) fn number(value: u64, out: &mut String) {
+pub(crate) fn push_number(value: u64, out: &mut String) {
     // 2^64 has 20 digits.
     let mut digits = [0u8; 20];
     let mut at = digits.len();
@@ -19,7 +19,7 @@ pub(crate) fn number(value: u64, out: &mut String) {
     }
 }
 
-/// Parses a decimal header value like Envoy: digits only, with surrounding whitespace ignored.
+/// Parses a decimal header value like Envoy: digits with an optional `+` sign. Surrounding whitespace is ignored.
 pub(crate) fn parse_number(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.strip_prefix('+').unwrap_or(text);
