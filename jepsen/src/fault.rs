@@ -221,7 +221,3 @@ fn leader(machines: &Machines) -> Result<String> {
 
 #[deprecated(since = "0.2.0", note = "renamed to `ActiveFault`")]
 pub type Ongoing = ActiveFault;
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "renamed to `InjectFn`")]
-pub use self::InjectFn as Begin;

@@ -225,7 +225,7 @@ mod tests {
     fn kernel_enforces_device_rules() {
         // SAFETY: `geteuid` has no preconditions.
         if unsafe { libc::geteuid() } != 0 {
-            return;
+            return trireme_skip::skip("attaching a device filter requires root");
         }
         let mounts = std::fs::read_to_string("/proc/self/mounts").expect("mounts");
         let Some(root) = mounts.lines().find_map(|line| {
@@ -233,7 +233,7 @@ mod tests {
             let point = fields.next()?;
             (fields.next()? == "cgroup2").then_some(point)
         }) else {
-            return;
+            return trireme_skip::skip("cgroup v2 is not mounted");
         };
         let cgroup = Path::new(root).join(format!("trireme-devices-{}", std::process::id()));
         std::fs::create_dir(&cgroup).expect("cgroup");

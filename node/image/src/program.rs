@@ -176,7 +176,7 @@ mod tests {
         assert_eq!(names[0], "usr/local/bin/true");
         assert!(names.contains(&"etc/passwd".to_owned()), "{names:?}");
         if !rustix::process::geteuid().is_root() {
-            return;
+            return trireme_skip::skip("requires root");
         }
         // Run the binary in a chroot that contains only the layer.
         let root = tempfile::tempdir().unwrap();

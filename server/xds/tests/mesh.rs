@@ -133,7 +133,7 @@ impl Objects {
     }
 
     /// Returns the versions that a freshly built mesh generates for the client's subscriptions.
-    fn from_scratch(&self, kind_of: Kind, client: &Client) -> BTreeMap<String, u64> {
+    fn fresh_versions(&self, kind_of: Kind, client: &Client) -> BTreeMap<String, u64> {
         let mut mesh = Mesh::new();
         for ((name, _), object) in &self.objects {
             let result = mesh.update(kind(name), Change::Upsert(object.clone()));
@@ -251,7 +251,7 @@ proptest! {
         for client in &mut clients {
             drain(client, &workload);
             for kind in [Kind::Cluster, Kind::Listener, Kind::Route, Kind::Endpoint] {
-                prop_assert_eq!(client.resources(kind), objects.from_scratch(kind, client), "{}", kind);
+                prop_assert_eq!(client.resources(kind), objects.fresh_versions(kind, client), "{}", kind);
             }
         }
     }

@@ -28,7 +28,7 @@ pub enum Violation {
         one: ProcessLifetime,
         other: ProcessLifetime,
     },
-    #[error("pod {} was started {} ms after it had been deleted: {lifetime:?}", .life.pod, .life.from_ms - .gone_ms)]
+    #[error("pod {} was started {} ms after it had been deleted: {lifetime:?}", .lifetime.pod, .lifetime.from_ms - .gone_ms)]
     StartedAfterDeletion {
         lifetime: ProcessLifetime,
         gone_ms: u64,

@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn diff_excludes_mount_points_and_unchanged_directories() {
         if !rustix::process::geteuid().is_root() {
-            return;
+            return trireme_skip::skip("requires root");
         }
         let scratch = tempfile::tempdir().expect("directory");
         let [base, upper] = ["base", "upper"].map(|name| scratch.path().join(name));

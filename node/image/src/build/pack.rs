@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn pack_and_unpack_round_trip() {
         if !rustix::process::geteuid().is_root() {
-            return;
+            return trireme_skip::skip("requires root");
         }
         let scratch = tempfile::tempdir().expect("directory");
         let plain = |content| Entry {

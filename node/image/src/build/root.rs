@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn merged_layers_match_overlayfs() {
         if !rustix::process::geteuid().is_root() {
-            return;
+            return trireme_skip::skip("requires root");
         }
         let scratch = tempfile::tempdir().expect("directory");
         let [base, middle, top] = ["base", "middle", "top"].map(|name| scratch.path().join(name));

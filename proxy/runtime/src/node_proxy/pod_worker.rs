@@ -212,7 +212,7 @@ mod tests {
     fn chroot_affects_only_the_pod_thread() {
         // SAFETY: `geteuid` takes no arguments.
         if unsafe { libc::geteuid() } != 0 {
-            return;
+            return trireme_skip::skip("requires root");
         }
         let directory = tempfile::tempdir().unwrap();
         let (root, key) = (directory.path().join("root"), directory.path().join("key"));
