@@ -79,7 +79,7 @@ fn short(name: &str) -> String {
         .to_owned()
 }
 
-/// Returns all identifiers and words in non-test code.
+/// Returns all identifiers and words in non-test code. A mention in a comment does not count as a read.
 fn source_words(root: &Path) -> Result<BTreeSet<String>> {
     let mut words = BTreeSet::new();
     for directory in SOURCE_DIRECTORIES {
@@ -93,8 +93,12 @@ fn source_words(root: &Path) -> Result<BTreeSet<String>> {
                 .split("#[cfg(test)]\nmod tests {")
                 .next()
                 .unwrap_or_default();
-            let found =
-                code.split(|character: char| !character.is_alphanumeric() && character != '_');
+            let found = code
+                .lines()
+                .filter(|line| !line.trim_start().starts_with("//"))
+                .flat_map(|line| {
+                    line.split(|character: char| !character.is_alphanumeric() && character != '_')
+                });
             words.extend(found.map(str::to_owned));
         }
     }
