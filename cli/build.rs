@@ -4,10 +4,12 @@
 use std::path::Path;
 use std::process::Command;
 
-/// Number of hexadecimal digits shown of the commit hash. `scripts/checkout.sh` compares the same number.
+/// Number of hexadecimal digits of the commit hash that are shown. `scripts/checkout.sh` compares the same number of
+/// digits.
 const COMMIT_DIGITS: usize = 12;
 
-/// Runs git on the workspace's own repository, never on one that merely contains an unpacked source tree.
+/// Runs git on the workspace's own repository. If the workspace is an unpacked source tree inside another repository,
+/// the outer repository is not used.
 fn git(arguments: &[&str]) -> Option<String> {
     let mut command = Command::new("git");
     command.arg("--git-dir=../.git").args(arguments);
@@ -19,7 +21,7 @@ fn git(arguments: &[&str]) -> Option<String> {
 fn commit() -> Option<String> {
     let watch = |name: &str, or_directory: bool| {
         let path = git(&["rev-parse", "--git-path", name])?;
-        // Only existing paths are watched: Cargo would rerun this script on every build for a missing one.
+        // Watch only paths that exist. If a watched path is missing, Cargo reruns this script on every build.
         let mut candidates = Path::new(&path).ancestors();
         let existing = match or_directory {
             true => candidates.find(|it| it.exists()),
@@ -29,7 +31,8 @@ fn commit() -> Option<String> {
         Some(())
     };
     watch("HEAD", false);
-    // A packed branch has no file until its next commit creates one.
+    // A branch that is stored in `packed-refs` has no ref file until its next commit, so watch the nearest existing
+    // directory in that case.
     if watch("reftable", false).is_none()
         && let Some(branch) = git(&["symbolic-ref", "--quiet", "HEAD"])
     {

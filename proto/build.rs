@@ -16,7 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .compile_fds(descriptors)?;
-    // Compile the plugin APIs separately, so that the API's gRPC reflection only lists its own services.
+    // Compile the plugin APIs separately, so that gRPC reflection on Trireme's API lists only Trireme's own services.
     let plugins = [
         "csi/node.proto",
         "kubelet/deviceplugin.proto",

@@ -1,5 +1,6 @@
-//! Graceful shutdown on SIGTERM, without dropping requests. Clients learn of the termination slightly later than this
-//! process, so it keeps serving briefly, sends `connection: close`, and exits after the last response.
+//! Graceful shutdown on SIGTERM, without dropping requests. Clients learn of the pod's termination slightly later than
+//! this process does. The process therefore keeps serving briefly, sends `connection: close`, and exits after the last
+//! response.
 
 use std::io::Read;
 use std::os::fd::IntoRawFd;
@@ -22,7 +23,8 @@ static SIGNAL_PIPE: AtomicI32 = AtomicI32::new(-1);
 static SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
 static IN_FLIGHT: AtomicUsize = AtomicUsize::new(0);
 
-/// SIGTERM handler. It is required because PID 1 of a container has no default action and would ignore the signal.
+/// SIGTERM handler. Without a handler the signal would be ignored, because the kernel applies no default signal actions
+/// to PID 1 of a container.
 extern "C" fn handle_sigterm(_number: i32) {
     let byte = 0_u8;
     // SAFETY: `write` is async-signal-safe, the descriptor stays open, and the buffer is valid.

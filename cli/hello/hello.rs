@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Maximum number of open connections; further ones are closed immediately. Each uses a thread with a 64 KiB stack.
+/// Maximum number of open connections; further connections are closed immediately. Each connection uses a thread with a
+/// 64 KiB stack.
 const MAX_CONNECTIONS: usize = 512;
 /// Maximum delay that a request can specify.
 const MAX_DELAY_MS: u64 = 60_000;
@@ -153,7 +154,7 @@ fn serve(stream: TcpStream, identity: &Identity) -> std::io::Result<()> {
         let path = words.next().unwrap_or("/");
         close |= words.next() == Some("HTTP/1.0");
         let (status, passed, body) = respond(path, json, identity, headers);
-        // Probes would flood the log.
+        // Do not log health probes, which would flood the log.
         if path != "/healthz" {
             println!("{method} {path} {status}");
         }

@@ -24,7 +24,7 @@ pub struct Options {
 enum Command {
     /// Save the entire cluster state, including Secrets, to a new file
     Save {
-        /// File to write; must not exist
+        /// File to write the backup to; it must not already exist
         file: PathBuf,
         /// Omit the encryption key for Secrets. Restoring then requires the key that `trireme secrets key` prints
         #[arg(long)]

@@ -1,8 +1,8 @@
 //! `trireme balance`: a client-side load balancer for the API servers, like the one in k3s agents.
 //!
-//! This TCP relay tries the servers in order, starting with the last one used, and avoids unhealthy ones ([`health`]).
-//! It tracks the cluster's members ([`members`]). It has no credentials and does not terminate TLS: its clients
-//! authenticate the server.
+//! This TCP relay tries the servers in order, starting with the most recently used server, and avoids unhealthy servers
+//! ([`health`]). It tracks the cluster's members ([`members`]). The relay has no credentials and does not terminate
+//! TLS, so its clients authenticate the API server themselves.
 
 mod health;
 mod members;
@@ -27,7 +27,7 @@ use members::{Backend, Backends};
 
 /// A server that does not accept a connection within this time is skipped.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
-/// Maximum number of concurrent connections; further ones wait to be accepted. Each uses two sockets.
+/// Maximum number of concurrent connections; further connections wait to be accepted. Each connection uses two sockets.
 const MAX_CONNECTIONS: usize = 2000;
 /// Delay after a failed accept (too many open files), to avoid a busy loop.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -45,8 +45,9 @@ pub struct Options {
     state_file: Option<PathBuf>,
 }
 
-/// Returns a client that only tracks members. It has no CA to verify servers with; a forged list can misdirect connections,
-/// but their TLS handshakes then fail.
+/// Returns a client that is used only to fetch the list of cluster members. The client has no CA, so it cannot verify
+/// servers. A forged member list can send relayed connections to the wrong host, but the TLS handshakes of those
+/// connections then fail.
 fn member_tracker(configured: &[String], state_file: Option<PathBuf>) -> Result<Client> {
     let mut tls = trireme_client::unverified_config()?;
     tls.alpn_protocols = vec![b"h2".to_vec()];

@@ -129,7 +129,8 @@ impl ClusterFlags {
     }
 }
 
-/// Selects the cluster in a data directory, even if kubectl has pointed that file's `current-context` elsewhere.
+/// Selects the cluster in a data directory, even if kubectl has changed `current-context` in the directory's kubeconfig
+/// to another cluster.
 fn connect_to_directory(data: &Path, context: Option<&str>) -> Result<Connection> {
     let file = data.join("kubeconfig");
     refresh(&file)?;
@@ -143,8 +144,8 @@ fn connect_to_directory(data: &Path, context: Option<&str>) -> Result<Connection
     Connection::new(config.select(context.or(generated))?)
 }
 
-/// Returns the cluster of `trireme up` whose directory contains `file`. Its state is readable by root only, whereas its
-/// kubeconfig belongs to the user who called `sudo`.
+/// Returns the state of the `trireme up` cluster whose data directory contains `file`. Only root can read the state
+/// file, whereas the kubeconfig belongs to the user who ran `sudo`.
 fn up_state_for(file: &Path) -> Result<Option<State>> {
     let Some(data) = file.parent() else {
         return Ok(None);
@@ -175,8 +176,8 @@ fn refresh(file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the cluster of `trireme up` that `trireme image` works on: the one in `data`, else the one next to the first
-/// file in `KUBECONFIG`, else the one in the default directory.
+/// Returns the `trireme up` cluster that `trireme image` operates on. Its directory is `data` if given, else the
+/// directory of the first file in `KUBECONFIG`, else the default directory.
 pub fn local_up(data: Option<&Path>) -> Result<Option<State>> {
     let list = std::env::var_os("KUBECONFIG").unwrap_or_default();
     let file = std::env::split_paths(&list).find(|path| path.is_file());
@@ -223,8 +224,9 @@ impl Connection {
         flag.unwrap_or(self.access.namespace()).to_owned()
     }
 
-    /// Returns the cluster's CA bundle. The kubeconfig's may be absent, outdated or shared with other clusters, so it is used
-    /// only with servers whose release cannot report theirs.
+    /// Returns the cluster's CA bundle, as reported by the servers. The bundle in the kubeconfig may be absent,
+    /// outdated or shared with other clusters, so it is used only if the servers run a release that cannot report the
+    /// bundle.
     pub async fn ca_pem(&self) -> Result<String> {
         let config = self.config.clone();
         let tls = rustls::ClientConfig::clone(&config.tls);
@@ -260,7 +262,8 @@ pub fn client(kubeconfig: &Path, servers: Vec<String>) -> Result<Client> {
 mod tests {
     use super::*;
 
-    /// Writes a kubeconfig whose current context points to `host`, and whose generated context to `generated-host`.
+    /// Writes a kubeconfig with two contexts: the current context points to `host`, and the generated context points to
+    /// `generated-host`.
     fn write(path: &Path, host: &str) -> PathBuf {
         let text = format!(
             "current-context: mine

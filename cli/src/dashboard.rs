@@ -26,7 +26,7 @@ use trireme_model::status::Status;
 
 use crate::connect::{ClusterFlags, Connection};
 
-/// Maximum number of connections. A browser uses six, plus one per terminal.
+/// Maximum number of connections. A browser uses six connections, plus one for each open pod terminal.
 const MAX_CONNECTIONS: usize = 256;
 /// Time after which the next server is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -183,7 +183,7 @@ impl Relay {
                 });
             }
             StatusCode::UNAUTHORIZED => credentials.invalidate(),
-            // The server may be partitioned from the others, so prefer the next one.
+            // This server may be partitioned from the other servers, so prefer the next server for later requests.
             StatusCode::SERVICE_UNAVAILABLE => _ = self.preferred.fetch_add(1, Ordering::Relaxed),
             _ => {}
         }

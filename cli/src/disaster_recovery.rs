@@ -15,8 +15,8 @@ pub struct Options {
     /// changed
     #[arg(long, alias = "others-are-lost")]
     force_new_cluster: bool,
-    /// Use the store even if its write-ahead log is damaged, discarding all writes from the damage on. Only for a cluster
-    /// with no intact store and no recent backup
+    /// Use the store even if its write-ahead log is damaged, discarding all writes from the first damaged record
+    /// onward. Use this only if the cluster has no intact store and no recent backup
     #[arg(long, requires = "force_new_cluster")]
     accept_data_loss: bool,
 }

@@ -13,8 +13,8 @@ use crate::up::process::ProcessId;
 use crate::up::record;
 use crate::up::state::{State, lock};
 
-/// Grace period for servers to transfer leadership and close their store. Nodes exit without stopping their containers,
-/// which this command removes.
+/// Grace period for servers to transfer leadership and close their store. Nodes exit without stopping their containers;
+/// `trireme down` removes the containers itself.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Maximum number of unmount passes. Mounts can be stacked, and each pass removes one layer.
 const UNMOUNT_PASSES: usize = 10;
@@ -58,7 +58,8 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Returns the state of the cluster in `data`. Falls back to the host-wide record if its files were deleted.
+/// Returns the state of the cluster in `data`. If the cluster's files were deleted, falls back to the copy of the state
+/// in the host-wide record of clusters.
 fn load_state(data: &Path) -> Result<Option<State>> {
     Ok(State::load(data)?.or_else(|| record::of(data)))
 }
@@ -80,7 +81,8 @@ pub fn remove(data: &Path) -> Result<()> {
     let Some(state) = load_state(data)? else {
         return Ok(());
     };
-    // A copy of a cluster's directory refers to the original's processes, network and paths.
+    // If `data` is a copy of another cluster's directory, its state refers to the original cluster's processes, network
+    // and paths, which must be left alone.
     let is_copy = is_copy(&state, data);
     if !is_copy {
         let processes = state.machines.iter().filter_map(|machine| machine.process);
@@ -112,7 +114,8 @@ pub fn remove(data: &Path) -> Result<()> {
     for file in ["kubeconfig", "up.json"] {
         remove_file(&data.join(file))?;
     }
-    // Remove the record last: that releases the cluster number, which a new cluster can take immediately.
+    // Remove the host-wide record last. Removing it releases the cluster number, which a new cluster can take
+    // immediately.
     if owns_network {
         record::remove(&state);
     }
@@ -147,7 +150,8 @@ pub fn check_new_cluster(data: &Path) -> Result<bool> {
         if number.is_none_or(|number| number.parse::<u8>().is_err()) {
             continue;
         }
-        // A disk that was mounted for the machine contains `lost+found`.
+        // If the user mounted a disk at the machine's directory, the directory contains `lost+found` even though it is
+        // unused.
         let is_unused = std::fs::read_dir(&path)
             .is_ok_and(|files| files.flatten().all(|it| it.file_name() == "lost+found"));
         if ["server.json", "node.json"]
@@ -190,7 +194,8 @@ fn stop_machines(state: &State) -> Result<()> {
 /// Parent cgroup of all Trireme nodes.
 const CGROUP_PARENT: &str = "/trireme";
 
-/// Returns the root cgroup of a node. It includes the cluster ID, so that clusters on the same host do not collide.
+/// Returns the path of a node's root cgroup. The path includes the cluster ID, so that clusters on the same host do not
+/// collide.
 pub fn cgroup_root(state: &State, node: &str) -> String {
     format!("{CGROUP_PARENT}/{}-{node}", state.id)
 }
@@ -264,7 +269,8 @@ pub fn unmount(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Removes the bind mount that shared `data` with containers, unless that would detach the user's own mounts below it.
+/// Removes the bind mount that shared `data` with containers. Does nothing if the user has mounts below `data`, because
+/// they would be detached too.
 pub fn unshare(data: &Path) -> Result<()> {
     if mounts_in(data)?.iter().any(|point| point != data) {
         return Ok(());
@@ -279,7 +285,7 @@ fn mounts_in(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(points.filter(|it| it.starts_with(directory)).collect())
 }
 
-/// Deletes a directory tree if it exists, but nothing in a file system that is mounted there.
+/// Deletes a directory tree if it exists. Files in a file system that is mounted inside the tree are not deleted.
 pub fn remove_tree(directory: &Path) -> Result<()> {
     let removed = trireme_container::remove_tree(directory);
     removed.with_context(|| format!("failed to remove {}", directory.display()))

@@ -57,7 +57,8 @@ const EXAMPLES: &[Example] = &[
     ("manual", "Install the manual pages", "/usr/local/share/man/man1"),
 ];
 
-/// Adds the examples to every subcommand of `program`. A command that only groups subcommands shows theirs.
+/// Adds the examples to every subcommand of `program`. A command that only groups subcommands shows the examples of
+/// those subcommands.
 pub fn attach(program: Command) -> Command {
     program.mut_subcommands(|command| attach_recursively("", command))
 }

@@ -129,7 +129,8 @@ async fn execute(command: Command, stores: &LocalStores) -> Result<()> {
         }
         Command::Export { names, output } => {
             let store = stores.store.clone();
-            // The reader may be slow, so write on a blocking thread to keep handling signals.
+            // Writing blocks if the process that reads the output is slow. Write on a blocking thread, so that signals
+            // are still handled.
             let work = move || export(&store, &names, output.as_deref());
             tokio::task::spawn_blocking(work).await?
         }

@@ -14,7 +14,7 @@ use crate::down::{remove_empty_parents, remove_file, remove_tree, unmount, unsha
 use crate::node;
 use crate::up::state::lock;
 
-/// Identifies a node's data directory. Deleted last, so that an interrupted run can be repeated.
+/// The file that identifies a node's data directory. It is deleted last, so that an interrupted run can be repeated.
 const IDENTITY: &str = "node.json";
 /// Directories that contain the agent's state.
 const STATE_DIRECTORIES: [&str; 9] = [
@@ -128,7 +128,7 @@ fn remove_containers(cgroup_root: &str) -> Result<()> {
     Ok(())
 }
 
-/// Unmounts the pods' volumes and deletes the agent's state. The node's processes have exited.
+/// Unmounts the pods' volumes and deletes the agent's state. The node's processes must already have exited.
 fn remove_state(data: &Path) -> Result<()> {
     let plugins = data.join("plugins");
     unmount(&plugins)?;
@@ -136,7 +136,7 @@ fn remove_state(data: &Path) -> Result<()> {
         unmount(&data.join(directory))?;
         remove_tree(&data.join(directory))?;
     }
-    // A CSI driver may store volume data next to its socket.
+    // Delete only the sockets, because a CSI driver may store volume data next to its socket.
     for driver in entries(&plugins)? {
         for file in entries(&driver)?.iter().chain([&driver]) {
             if file.symlink_metadata()?.file_type().is_socket() {
@@ -151,7 +151,7 @@ fn remove_state(data: &Path) -> Result<()> {
     if !data.join("built/images.json").exists() {
         crate::image::remove_store(&data.join("built"))?;
     }
-    // A server in the same directory uses the same CA file.
+    // Keep the CA file if a server shares this data directory, because the server uses the same file.
     let ca = (!data.join("server.json").exists()).then_some("tls/ca.pem");
     for file in STATE_FILES.into_iter().chain(ca).chain([IDENTITY]) {
         remove_file(&data.join(format!("{file}{}", trireme_atomic_file::TEMP_SUFFIX)))?;
@@ -160,7 +160,7 @@ fn remove_state(data: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the sorted entries of a directory, or none if `directory` is missing or is not one.
+/// Returns the sorted entries of `directory`, or an empty list if the path is missing or is not a directory.
 fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     use io::ErrorKind::{NotADirectory, NotFound};
     let list = || -> io::Result<Vec<PathBuf>> {
@@ -269,7 +269,7 @@ mod tests {
         }
         let scratch = tempfile::tempdir().expect("directory");
         let root = scratch.path().canonicalize().expect("path");
-        // The kernel escapes these characters in its list of mounts.
+        // The path contains a backslash, a tab and a space, which the kernel escapes in its mount table.
         let (data, disk) = (root.join("a\\b\tc d"), root.join("disk"));
         write(&disk, &["rows"]);
         let points = ["pods/u/volumes/kubernetes.io~nfs/v", VOLUMES].map(|it| data.join(it));

@@ -1,7 +1,8 @@
 //! Rejects URLs in every argument that names a local path.
 //!
-//! To the kernel, `s3://bucket/x` is a relative path, so a write to it succeeds and creates the directory `s3:`. The check
-//! is attached to each `PathBuf` argument of the command tree, which covers new flags and their environment variables too.
+//! To the kernel, `s3://bucket/x` is a relative path, so a write to it succeeds and creates the directory `s3:`. The
+//! check is attached to every `PathBuf` argument in the command tree, so it automatically covers new flags and their
+//! environment variables.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -10,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Arg, Command};
 
-/// Remote locations that restic and rclone write without a slash after the colon, as in `s3:bucket/x`.
+/// Prefixes of remote locations in restic and rclone syntax, which has no slash after the colon, as in `s3:bucket/x`.
 const REMOTE_PREFIXES: [&str; 7] = ["s3", "gs", "azure", "b2", "swift", "sftp", "rclone"];
 
 /// Returns an error if `path` is a URL (`s3://bucket/x`, `file:/x`) or a remote location (`user@host:/x`).
@@ -44,7 +45,8 @@ pub fn reject_urls(command: Command) -> Command {
         .mut_subcommands(reject_urls)
 }
 
-/// Checks the environment variables of the path arguments of `command`, for a process that will inherit them.
+/// Applies [`check`] to the environment variables that set the path arguments of `command`. Call this before starting a
+/// child process that inherits those variables.
 pub fn check_environment(command: &Command) -> Result<()> {
     let paths = command.get_arguments().filter(|it| is_path(it));
     for name in paths.filter_map(Arg::get_env) {

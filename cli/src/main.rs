@@ -107,15 +107,15 @@ fn command() -> clap::Command {
 }
 
 fn main() -> ExitCode {
-    // Fallback for when `trireme-shim` is missing. The shim forks, so it must run single-threaded, before the async
-    // runtime starts.
+    // `trireme shim` is the fallback for when the `trireme-shim` binary is missing. The shim forks, so it must run
+    // single-threaded, before the async runtime starts.
     let mut args = std::env::args().skip(1);
     if args.next().as_deref() == Some("shim") {
         let rest: Vec<String> = args.collect();
         let code = trireme_container::shim_main(&rest);
         return ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
-    // The proxy creates its own runtimes, one per worker.
+    // The proxy creates its own Tokio runtimes, one per worker thread.
     let mut args = std::env::args().skip(1);
     if args.next().as_deref() == Some("proxy") {
         return trireme_proxy::main(args);
@@ -138,16 +138,19 @@ fn main() -> ExitCode {
 /// Number of glibc malloc arenas. The default of eight per core wastes memory: each arena retains its peak size, and
 /// few threads in this process allocate concurrently.
 const ALLOCATOR_ARENAS: i32 = 2;
-/// `M_MMAP_THRESHOLD`: larger allocations are returned to the kernel when freed. By default, glibc raises the threshold
-/// up to 32 MiB and leaves holes of that size between long-lived allocations.
+/// `M_MMAP_THRESHOLD`: allocations above this size are returned to the kernel when they are freed. By default, glibc
+/// raises the threshold dynamically up to 32 MiB, so large freed blocks remain as holes between long-lived allocations
+/// in the heap.
 const MMAP_THRESHOLD_BYTES: i32 = 128 << 10;
 /// `M_TRIM_THRESHOLD`: free memory kept at the top of the heap, so that the heap does not constantly shrink and grow.
 const TRIM_THRESHOLD_BYTES: i32 = 1 << 20;
-/// The mmap and trim thresholds for a server, where only RocksDB uses glibc malloc. They let a write buffer reuse the
-/// previous buffer's blocks, whose pages are already mapped.
+/// The mmap and trim thresholds for a server, where only RocksDB uses glibc malloc. These higher values keep freed
+/// blocks in the heap, so a new RocksDB write buffer reuses the previous buffer's blocks, whose pages are already
+/// mapped.
 const SERVER_MMAP_THRESHOLD_BYTES: i32 = 2 << 20;
 const SERVER_TRIM_THRESHOLD_BYTES: i32 = 16 << 20;
-/// Maximum number of runtime workers. With more, cross-thread wakeups outweigh the useful work.
+/// Maximum number of Tokio worker threads. With more workers, cross-thread wakeups cost more than the extra workers
+/// gain.
 const MAX_WORKERS: usize = 4;
 
 /// Returns the number of runtime workers: half of the cores, which leaves the rest to the store's threads. Waking
@@ -175,7 +178,9 @@ fn run(command: Command) -> Result<()> {
         libc::mallopt(libc::M_MMAP_THRESHOLD, mmap_threshold);
         libc::mallopt(libc::M_TRIM_THRESHOLD, trim_threshold);
     }
-    // A single worker needs no shared queue and runs tasks in wakeup order, so the output of many tasks is batched.
+    // With a single worker, use the current-thread runtime, which needs no shared queue and runs tasks in the order in
+    // which they were woken. A task that writes to a connection therefore runs after the tasks that were already ready,
+    // and sends their output in one batch.
     let mut builder = match workers() {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),

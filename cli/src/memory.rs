@@ -5,11 +5,11 @@ use std::ffi::{c_char, c_int};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Interval at which an agent releases memory that was only needed at startup or during a burst. A release takes about
-/// a millisecond.
+/// Interval at which a node agent releases memory that was only needed at startup or during a burst of activity.
+/// Releasing the memory takes about a millisecond.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between memory releases on a server, after the first one. It is long because a server immediately faults
-/// most of its code pages back in, and the store stalls meanwhile.
+/// Interval between memory releases on a server, after the first release. The interval is long because, after each
+/// release, a server immediately faults most of its code pages back in, and the store stalls during those page faults.
 const SERVER_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
 
 pub async fn release_periodically() {
@@ -25,8 +25,9 @@ pub async fn release_periodically() {
     }
 }
 
-/// Global allocator. A server constantly allocates small objects, and binds a pod with a third less CPU time when it
-/// uses the proxy's allocator. All other commands use the system allocator, which keeps an agent's heap smaller.
+/// The global allocator, which delegates to one of two allocators. A server constantly allocates small objects, and
+/// needs a third less CPU time to bind a pod with the mesh proxy's allocator, so servers use that allocator. All other
+/// commands use the system allocator, which keeps a node agent's heap smaller.
 struct Allocator;
 
 #[global_allocator]

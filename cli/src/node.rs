@@ -78,7 +78,7 @@ pub struct Options {
     /// Maximum number of processes and threads per pod [default: half of the machine's limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pod_max_pids: Option<u64>,
-    /// Parent cgroup of this node's pods, for several nodes on one machine [default: /trireme/NAME]
+    /// Parent cgroup of this node's pods. Set this to run several nodes on one machine [default: /trireme/NAME]
     #[arg(long)]
     cgroup_root: Option<String>,
 }
@@ -242,7 +242,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     (config.shim_binary, config.shim_args) = shim::program(&executable);
     match trireme_node::proxy_image(&executable) {
         Ok(image) => config.builtin_images.push(image),
-        // Only the mesh needs the proxy image.
+        // Not fatal: only the service mesh needs the proxy image.
         Err(error) => tracing::error!(%error, "failed to create the proxy image"),
     }
     config.ready = notify::ready();
@@ -251,7 +251,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         .context("the node agent failed")
 }
 
-/// Rewrites `node.json` whenever the members change, until the handle is dropped.
+/// Rewrites `node.json` whenever the cluster's set of servers changes, until the returned handle is dropped.
 fn keep_servers_saved(
     directory: &Directory,
     joined: &Joined,
@@ -297,7 +297,8 @@ fn addresses(input: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
     }
 }
 
-/// Checks that `address` is assigned to this machine, which routes and Services require.
+/// Checks that `address` is assigned to an interface of this machine. Routes and Services only work with such an
+/// address.
 fn check_address(address: IpAddr) -> Result<()> {
     let interfaces =
         nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-/// Returns a handle that the service notifies when it is ready. Without systemd, notifying it has no effect.
+/// Returns a `Notify` that the service signals when it is ready; the signal is then passed on to systemd. Without
+/// systemd, the signal has no effect.
 pub fn ready() -> Arc<Notify> {
     let is_ready = Arc::new(Notify::new());
     if let Some(socket) = std::env::var("NOTIFY_SOCKET")

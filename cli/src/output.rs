@@ -11,7 +11,8 @@ use tracing_subscriber::EnvFilter;
 
 /// Initializes logging: `info` for daemons and errors only for other commands, unless `RUST_LOG` is set.
 pub fn start_logging(daemon: bool) {
-    // openraft warns on every heartbeat to an unreachable server, whereas `trireme_raft` logs it once.
+    // Suppress openraft's warnings: it warns on every heartbeat to an unreachable server, and `trireme_raft` already
+    // logs that condition once.
     let default = if daemon {
         "info,openraft=error,libcontainer=warn"
     } else {
@@ -27,8 +28,8 @@ pub fn start_logging(daemon: bool) {
 }
 
 /// Cancels `shutdown` on the first SIGTERM or SIGINT; a second signal exits immediately. The handlers are installed
-/// before this returns, not when the task first runs: an early signal would otherwise leak what the command has
-/// created.
+/// before this function returns, not when the spawned task first runs. Otherwise an early signal would terminate the
+/// process before it could clean up the resources that the command has created.
 pub fn cancel_on_signal(shutdown: CancellationToken) -> std::io::Result<JoinHandle<()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

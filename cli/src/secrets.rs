@@ -30,7 +30,8 @@ enum Command {
         #[command(flatten)]
         cluster: ClusterFlags,
     },
-    /// Create a new encryption key and re-encrypt all Secrets. If interrupted, the servers finish in the background
+    /// Create a new encryption key and re-encrypt all Secrets. If this command is interrupted, the servers finish the
+    /// re-encryption in the background
     Rotate {
         #[command(flatten)]
         cluster: ClusterFlags,

@@ -31,8 +31,8 @@ pub struct Options {
     /// Name of this server [default: the hostname]
     #[arg(long)]
     name: Option<String>,
-    /// IP address at which other machines reach this server. Restarting with a different address updates the server's
-    /// membership
+    /// IP address at which other machines reach this server. Restarting with a different address updates this server's
+    /// address in the Raft membership
     #[arg(long)]
     address: Option<IpAddr>,
     /// Data directory for state and credentials
@@ -72,7 +72,7 @@ pub struct Options {
     /// Lifetime of the certificates that this server issues; each is renewed after two thirds of its lifetime
     #[arg(long, alias = "certificate-seconds", value_name = "SECONDS", env = "TRIREME_CERTIFICATE_SECONDS", default_value_t = CERTIFICATE_LIFETIME.as_secs(), value_parser = clap::value_parser!(u64).range(15..))]
     certificate_ttl_seconds: u64,
-    /// Local directory for scheduled backups; each server writes its own. URLs are not supported
+    /// Local directory for scheduled backups; each server writes its own backups. URLs are not supported
     #[arg(long, env = "TRIREME_BACKUP_DIRECTORY")]
     backup_directory: Option<PathBuf>,
     /// Interval between scheduled backups, in minutes

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 const SHIM_BINARY: &str = "trireme-shim";
 
 /// Returns the path and leading arguments that start a shim: `trireme-shim` next to `executable`, or this binary if
-/// that is missing.
+/// `trireme-shim` is missing.
 ///
-/// The file stays open for the life of the process, so that an upgrade cannot give a running agent the shim of another
-/// release.
+/// The shim file stays open for the life of the process and is executed through its file descriptor. A running agent
+/// therefore keeps using the shim of its own release after an upgrade replaces the file.
 pub fn program(executable: &Path) -> (PathBuf, Vec<String>) {
     match File::open(executable.with_file_name(SHIM_BINARY)) {
         Ok(file) => {

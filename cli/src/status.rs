@@ -64,7 +64,7 @@ pub struct Server {
     pub role: String,
     pub term: u64,
     pub applied_index: u64,
-    /// Number of log entries by which this server trails the most up-to-date one.
+    /// Number of Raft log entries by which this server trails the most up-to-date server.
     pub lag: u64,
     pub healthy: bool,
     pub message: String,
@@ -171,7 +171,7 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
     Ok(status)
 }
 
-/// Lists all objects of a kind. If RBAC denies it, records the kind in `forbidden` and returns none.
+/// Lists all objects of a kind. If RBAC denies the request, records the kind in `forbidden` and returns an empty list.
 async fn list(client: &Client, kind: &Kind, forbidden: &mut Vec<String>) -> Result<Vec<Value>> {
     match client.list(kind, &ListOptions::default()).await {
         Err(error) if error.is_forbidden() => {

@@ -1,5 +1,5 @@
-//! The version and commit of this binary. Library crates receive them at run time, so a new commit only recompiles this
-//! crate.
+//! The version and commit of this binary. Library crates receive these values at run time, so that a new commit
+//! requires recompiling only this crate.
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// Set by `build.rs`; empty for a build outside a git checkout.

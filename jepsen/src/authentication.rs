@@ -1,8 +1,9 @@
-//! Kubeconfig settings of a [`Server`] that its TLS configuration cannot carry: request headers and the TLS server
-//! name.
+//! The kubeconfig settings of a [`Server`] that do not fit in its TLS configuration: the request headers and the TLS
+//! server name.
 //!
-//! Other crates construct `Server` with a struct literal, so a new field would break them. The settings are kept in a
-//! side table instead, keyed by the `Arc` of the TLS configuration, which all clones of a `Server` share.
+//! Other crates construct `Server` with a struct literal, so adding a field would break those crates. The settings are
+//! kept in a global side table instead. The table's key is the `Arc` of the TLS configuration, which all clones of a
+//! `Server` share.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 

@@ -25,7 +25,7 @@ pub struct Machines {
     pub members: Servers,
     /// Path of the current `trireme` binary.
     pub program: PathBuf,
-    /// Binary of an earlier release, if the servers start with one.
+    /// Path of the binary of an earlier release, if the servers initially run that release.
     pub older: Option<PathBuf>,
     pub disks: Disks,
     pub servers: Vec<String>,
@@ -33,7 +33,8 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Starts a cluster. If `to_be_upgraded` is set, it starts with the released binary when that is available.
+    /// Starts a cluster. If `to_be_upgraded` is set and the binary of the previous release is available, the cluster
+    /// starts with that binary.
     pub fn start(servers: usize, nodes: usize, to_be_upgraded: bool) -> Result<Self> {
         let scratch = tempfile::Builder::new()
             .prefix("trireme-jepsen-")

@@ -1,5 +1,5 @@
-//! Fault injection (Jepsen's nemesis). A fault is a function of the cluster and a random number generator. It returns a
-//! description of what it did and a closure that heals it.
+//! Fault injection (Jepsen's nemesis). Each fault is a function that takes the cluster and a random number generator.
+//! The function injects the fault, and returns a description of what it did and a closure that heals the fault.
 
 mod clock;
 pub mod disk;

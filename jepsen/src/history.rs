@@ -157,8 +157,8 @@ pub struct Operation {
     /// The result of a successful operation, or null.
     pub output: Value,
     pub outcome: Outcome,
-    /// Index of the invocation in the history. `returned` is the index of the completion, or `usize::MAX` if there was
-    /// no response.
+    /// `invoked` is the index of the invocation event in the history. `returned` is the index of the completion event,
+    /// or `usize::MAX` if there was no response.
     pub invoked: usize,
     pub returned: usize,
     pub began_ns: u64,

@@ -1,8 +1,8 @@
 //! Jepsen-style fault injection tests: clients run workloads over REST while machines fail, and the recorded histories
 //! are checked for consistency.
 //!
-//! This complements the simulator. It explores fewer executions per hour, but it tests the shipped binary on real
-//! kernel networking and disks. Both use the same checkers.
+//! These tests complement the deterministic simulator. They explore fewer executions per hour, but they exercise the
+//! shipped binary on real kernel networking and disks. The tests and the simulator use the same checkers.
 //!
 //! The target is a local cluster started by `trireme up`, or any other cluster given by its addresses and a kubeconfig.
 //! The output is one verdict per line, each history as JSON and EDN, and an HTML timeline.
@@ -14,7 +14,7 @@
 //! - [`api`], [`history`]: a client that tracks indeterminate outcomes, and the history that it records
 //! - [`page`]: HTML reports
 //!
-//! Invariants: every fault is healed and every process stopped, even after an error or an interrupt, and a checker that
+//! Invariants: every fault is healed and every process is stopped, even after an error or an interrupt. A checker that
 //! gives up reports "unknown". Runs are not reproducible: the seed determines the faults and client choices, but not
 //! process timing. Use the simulator for deterministic replay.
 

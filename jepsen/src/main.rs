@@ -159,8 +159,8 @@ fn faults(names: &[String]) -> Result<Vec<&'static Fault>> {
     Ok(fault::ALL.iter().filter(is_selected).collect())
 }
 
-/// Ensures that a `trireme` binary is available. If there is none next to this executable, builds a release binary and
-/// re-executes this process with `TRIREME_BINARY` set.
+/// Ensures that a `trireme` binary is available. If no such binary is next to this executable, builds one in release
+/// mode and re-executes this process with `TRIREME_BINARY` set.
 fn ensure_trireme_binary() -> Result<()> {
     if e2e::cluster::trireme().is_ok() {
         return Ok(());

@@ -1,5 +1,5 @@
-//! HTML reports: a latency chart for each round that shows operation outcomes and the fault window, and an index of all
-//! rounds.
+//! HTML reports: an index of all rounds, and one latency chart per round. The chart shows the outcome of each operation
+//! and the period during which the fault was active.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -50,7 +50,8 @@ fn verdict(verdict: &Verdict) -> String {
 fn chart(events: &[Event]) -> String {
     let end = events.last().map_or(1, |event| event.time_ns.max(1));
     let x = |time_ns: u64| time_ns * WIDTH / end;
-    // Deduplicate points per outcome, so that the page size does not grow with the history.
+    // Round the points to a grid and draw only one point per grid cell and outcome, so that the page size does not grow
+    // with the length of the history.
     let mut marks: [BTreeSet<(u64, u64)>; 3] = Default::default();
     for operation in history::operations(events).into_values().flatten() {
         let kind = match operation.outcome {

@@ -18,13 +18,14 @@ use crate::fault::Fault;
 use crate::history::{Event, Recorder, Type};
 use crate::workload::{self, Verdict, Worker, Workload};
 
-/// Time that workloads run before the fault is injected. `COOLDOWN` is the time after it is healed.
+/// `WARMUP` is how long the workloads run before the fault is injected. `COOLDOWN` is how long they keep running after
+/// the fault is healed.
 const WARMUP: Duration = Duration::from_secs(3);
 const COOLDOWN: Duration = Duration::from_secs(4);
 /// Duration of a round without fault injection.
 pub const NO_FAULT_DURATION: Duration = Duration::from_secs(15);
-/// Longest allowed gap between successful writes during a fault that leaves a quorum. It allows for several elections
-/// on a loaded host.
+/// Longest allowed gap between successful writes during a fault that leaves a quorum intact. The limit is long enough
+/// for several elections on a loaded host.
 const MAX_WRITE_GAP: Duration = Duration::from_secs(5);
 /// Time within which every server must respond after a fault is healed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);

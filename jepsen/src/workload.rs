@@ -1,5 +1,6 @@
 //! Client workloads and their consistency checks. Each workload uses plain REST in its own namespace, so it runs
-//! against any cluster. Its check depends only on the history, which can also be loaded from a file.
+//! against any cluster. A workload's check depends only on the recorded history, so it can also run on a history that
+//! is loaded from a file.
 
 mod append;
 mod counter;

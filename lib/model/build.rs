@@ -1,8 +1,9 @@
 //! Extracts the Kubernetes OpenAPI definitions from the sources of the k8s-openapi crate, for
 //! `src/openapi/definitions.rs`.
 //!
-//! The crate's `schemars` feature provides the same data, but takes longer to compile than the rest of the crate. The
-//! descriptions are Kubernetes' own text, so they are not checked in here.
+//! The `schemars` feature of k8s-openapi provides the same data, but that feature takes longer to compile than the rest
+//! of k8s-openapi. The definitions are extracted at build time instead of being checked in, because their descriptions
+//! are text from the Kubernetes project.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -25,7 +26,8 @@ const TYPES: [&str; 3] = [
 const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
 
 fn main() -> Outcome<()> {
-    // k8s-openapi declares `links`, so cargo also reruns this script when its version changes.
+    // k8s-openapi declares the `links` manifest key, so cargo also reruns this script when the version of k8s-openapi
+    // changes.
     println!("cargo:rerun-if-changed=build.rs");
     let mut types = String::new();
     for file in TYPES {
@@ -61,8 +63,9 @@ fn main() -> Outcome<()> {
     Ok(())
 }
 
-/// Returns the directory of the k8s-openapi sources, in cargo's cache or a vendor directory. Runs `cargo metadata` on a
-/// probe package with no other dependencies, because some workspace dependencies may not have been downloaded.
+/// Returns the directory of the k8s-openapi sources, in cargo's cache or a vendor directory. To find it, runs `cargo
+/// metadata` on a temporary package that depends only on k8s-openapi. Running the command on the workspace could fail,
+/// because some workspace dependencies may not have been downloaded.
 fn package_dir(out: &Path) -> Outcome<PathBuf> {
     let probe = out.join("probe");
     std::fs::create_dir_all(probe.join("src"))?;

@@ -150,7 +150,8 @@ impl<'a> Table<'a> {
             if let ["of", oneof, ..] = modifiers {
                 field.oneof_index = Some(oneof_index(&mut message, oneof)?);
             } else if field.label() == Label::Optional && self.is_opaque(definition.package, kind) {
-                // As for any message field, preserve the difference between empty and absent.
+                // This message field is represented as bytes. Mark it as optional, so that an empty message can still
+                // be distinguished from an absent one.
                 field.proto3_optional = Some(true);
                 field.oneof_index = Some(oneof_index(&mut message, &format!("_{name}"))?);
             }
@@ -159,8 +160,8 @@ impl<'a> Table<'a> {
         Ok(message)
     }
 
-    /// Returns true if `kind` is a message that the tables do not define. It is represented as bytes, which have the
-    /// same wire format.
+    /// Returns true if `kind` is a message type that the schema tables do not define. A field of such a type is
+    /// represented as `bytes`, which has the same wire format as a message.
     fn is_opaque(&self, package: &str, kind: &str) -> bool {
         let full = qualified_name(package, kind);
         kind.contains(|letter: char| letter == '.' || letter.is_ascii_uppercase())

@@ -1,8 +1,9 @@
-//! A simulated client that performs sequential reads and compare-and-swaps, on ConfigMaps through the API and on raw
-//! keys through transactions.
+//! A simulated client that performs reads and compare-and-swaps, one at a time. It operates on ConfigMaps through the
+//! API, and on raw keys through transactions.
 //!
-//! Each value is written at most once, so comparing revisions is equivalent to comparing values. The keys are rotated
-//! over time, so that no key has a long history or many operations with unknown outcomes.
+//! Each value is written at most once, so comparing revisions is equivalent to comparing values. The client
+//! periodically switches to new keys, so that no key accumulates a long history or many operations with unknown
+//! outcomes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,9 +28,9 @@ pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Maximum backoff between a failure and the next attempt on another server.
 const RETRY_BACKOFF_MS: u64 = 50;
-/// How long one set of keys is used before it is rotated.
+/// How long one set of keys is used before the client switches to a new set.
 const KEY_ROTATION_MS: u64 = 3_000;
-/// Number of keys of each kind in use at a time.
+/// Number of keys in use at a time for each kind of key (ConfigMaps and raw keys).
 const KEYS: u64 = 3;
 
 pub struct Client {
@@ -182,7 +183,8 @@ async fn raw_operation(
             })
         }
         (409, _) => OperationResponse::only(Outcome::Mismatch),
-        // The server guarantees that the operation had no effect, and the checker verifies that.
+        // Status 503 is the server's guarantee that the operation had no effect. The history checker verifies that
+        // guarantee.
         (503, _) => OperationResponse {
             disk_full: body.starts_with("disk full"),
             ..OperationResponse::only(Outcome::Failed)
@@ -258,7 +260,8 @@ async fn config_map_operation(
             OperationResponse::read(Some(found))
         }),
         (404, Action::Read) => OperationResponse::read(None),
-        // The namespace does not exist yet, so this reveals nothing about the key.
+        // A create returns 404 only if the namespace does not exist yet, so this response reveals nothing about the
+        // key.
         (404, Action::CompareAndSwap { expected: None, .. }) => {
             OperationResponse::only(Outcome::Failed)
         }

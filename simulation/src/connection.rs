@@ -101,7 +101,8 @@ impl Connection {
 pub fn request(method: &str, path: &str, body: Option<&serde_json::Value>) -> Request<Full<Bytes>> {
     let body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
     let mut request = Request::new(Full::new(body));
-    // Methods and paths come from the simulator itself. A malformed one would show up as an error response.
+    // Methods and paths come from the simulator itself, so parse errors need no handling here. A malformed method or
+    // path would show up as an error response.
     *request.method_mut() = method.parse().unwrap_or_default();
     *request.uri_mut() = path.parse().unwrap_or_default();
     let headers = request.headers_mut();

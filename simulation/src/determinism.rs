@@ -1,8 +1,9 @@
 //! Overrides the C library's entropy and clocks, so that the seed determines both during a simulation.
 //!
-//! Rust's standard library, ring, rand, uuid and jiff all end up calling `getrandom`, `clock_gettime` or `syscall`.
-//! This binary defines those three symbols, which forward to the kernel outside a simulation. An idle runtime also
-//! reaches `syscall`, when it waits on a futex ([`sim::wait`]).
+//! Rust's standard library and the `ring`, `rand`, `uuid` and `jiff` crates all end up calling `getrandom`,
+//! `clock_gettime` or `syscall`. This binary defines its own versions of those three functions, which forward to the
+//! kernel outside a simulation. An idle async runtime also calls `syscall`, to wait on a futex; [`sim::wait`] handles
+//! those calls.
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -141,8 +142,8 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut libc::timespec) 
 /// Replaces the C library's `syscall`.
 ///
 /// # Safety
-/// The requirements of the C library's function apply. It is variadic, but on both supported architectures its six
-/// arguments are passed in registers.
+/// The requirements of the C library's function apply. That function is variadic, but a fixed signature is compatible
+/// with it, because both supported architectures pass its six arguments in registers.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn syscall(
     number: c_long,

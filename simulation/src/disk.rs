@@ -1,8 +1,8 @@
-//! A simulated disk. Writes are volatile until synced, and a crash keeps a prefix of the unsynced ones. The disk can
-//! stall, slow down or fill up, in which case a write that does not fit fails.
+//! A simulated disk. Writes are volatile until synced, and a crash keeps a prefix of the unsynced writes. The disk can
+//! stall, slow down or fill up. On a full disk, a write that does not fit fails.
 //!
-//! It also maintains an incremental hash of the state column, which is cheap enough to compare between servers after
-//! every applied batch.
+//! The disk also maintains an incremental hash of the state column. The hash is cheap enough to compare between servers
+//! after every applied batch.
 
 mod checkpoint;
 
@@ -24,7 +24,7 @@ use twox_hash::XxHash64;
 use crate::determinism;
 use checkpoint::{CheckpointReceiver, SimulatedCheckpoint};
 
-/// Free space of a disk without a disk-full fault.
+/// The free space that a disk reports while no disk-full fault is active.
 const FREE_BYTES: u64 = 1 << 40;
 /// Space consumed by the files that a store creates when it opens.
 const OPEN_BYTES: u64 = 64 << 10;
@@ -202,7 +202,7 @@ fn bytes_in(pairs: &KeyValueMap) -> u64 {
     bytes.sum::<usize>() as u64
 }
 
-/// The number of unsynced batches that a crash kept and lost.
+/// The result of a crash: how many unsynced batches survived, and how many were lost.
 pub struct CrashOutcome {
     pub kept: usize,
     pub lost: usize,
@@ -343,7 +343,7 @@ impl Disk {
             if left == 0 {
                 return;
             }
-            // Poll, because healing can end a stall early.
+            // Sleep in short steps, because [`Disk::heal`] can end a stall early.
             tokio::time::sleep(Duration::from_nanos(left.min(20_000_000))).await;
         }
     }
@@ -395,7 +395,8 @@ struct Queue {
 
 #[derive(Default)]
 struct Pending {
-    /// The queued writes. An unsynced `write` call may already have taken and written earlier ones.
+    /// The queued writes. An unsynced `write` call also writes out the queue, so some callbacks in `done` may belong to
+    /// writes that are no longer in this list.
     writes: Vec<Write>,
     /// The error, if an unsynced `write` call failed to write queued writes.
     failed: Option<io::Error>,
@@ -411,8 +412,8 @@ impl Queue {
 }
 
 impl SimulatedEngine {
-    /// Opens the engine; it must be called on the server's runtime. Like RocksDB, it first syncs the unsynced writes of
-    /// the previous process.
+    /// Opens the engine. This function must be called on the server's runtime. Like RocksDB, the engine first syncs the
+    /// unsynced writes of the previous process.
     pub fn open(
         disk: Arc<Disk>,
         version: ClusterVersion,
@@ -435,8 +436,8 @@ impl SimulatedEngine {
     }
 }
 
-/// Runs the group commit loop. Each sync covers the batches that were queued when it started; later ones are not
-/// written until the next sync.
+/// Runs the group commit loop. Each sync covers the batches that were queued when the sync started. Batches that are
+/// queued later are not written until the next sync.
 async fn run_writer(disk: Arc<Disk>, queue: Arc<Queue>) {
     loop {
         let Pending {
@@ -536,7 +537,8 @@ impl Engine for SimulatedEngine {
         tokio::spawn(async move {
             disk.wait_for_sync().await;
             disk.inner().checkpoint = Some(copy.clone());
-            // The checkpoint is durable before the callback runs, so a crash can happen in between.
+            // The checkpoint is already durable. Wait before running the callback, so that a crash can happen between
+            // the two.
             disk.wait_for_sync().await;
             done(Ok(copy));
         });

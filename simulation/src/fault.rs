@@ -1,7 +1,8 @@
-//! Fault injection (the nemesis) for server simulations. The seed determines the kind, frequency and duration of the
-//! faults.
+//! Fault injection for server simulations (the nemesis, in Jepsen terms). The seed determines the kind, frequency and
+//! duration of the faults.
 //!
-//! Faults are numbered, and each has its own random number generator, so omitting one does not change the others.
+//! Faults are numbered, and each fault has its own random number generator, so omitting one fault does not change the
+//! others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,16 +15,16 @@ use crate::machine::{Machines, name};
 use crate::record::Record;
 use crate::sim::Sim;
 
-/// How long a snapshot crash waits for its server to start receiving or installing a snapshot.
+/// How long a crash-during-snapshot fault waits for its target server to start receiving or installing a snapshot.
 const SNAPSHOT_CRASH_WINDOW_MS: u64 = 8_000;
 /// Delay before a server that exited is restarted, as systemd would do.
 const RESTART_MS: u64 = 700;
 /// Downtime of a server while its binary is replaced with another release.
 const UPGRADE_DOWNTIME_MS: u64 = 300;
-/// Fault kind for a power loss, after which the kernel does not close its connections.
+/// The name of the power loss fault. Unlike after a process crash, the kernel does not close the server's connections.
 const POWER_CUT: &str = "power cut";
-/// Free space that a disk-full fault can leave, in descending order: the replica rejects proposals; it also rejects log
-/// entries; only a few votes fit; nothing fits.
+/// The amounts of free space that a disk-full fault can leave, in descending order. At 40 MiB, the replica rejects
+/// proposals. At 10 MiB, it also rejects log entries. At 64 KiB, only a few votes fit on the disk. At 0, nothing fits.
 const FREE_SPACE_CHOICES: [u64; 4] = [40 << 20, 10 << 20, 64 << 10, 0];
 
 /// Relative probability of each kind of fault.
@@ -39,7 +40,7 @@ pub struct Weights {
     pub stall: u32,
     /// Multiply a disk's sync latency.
     pub slow: u32,
-    /// Fill one disk, or enough disks that no quorum remains.
+    /// Fill either one disk, or so many disks that the servers with free space no longer form a quorum.
     pub full: u32,
     /// Keep a follower down until it needs a snapshot, then crash it during the transfer or the install.
     pub crash_in_snapshot: u32,
@@ -99,7 +100,7 @@ enum Scheduled {
     },
 }
 
-/// A pending crash that fires when a server handles a snapshot.
+/// A pending crash that is triggered when a server receives or installs a snapshot.
 #[derive(Clone, Copy)]
 struct SnapshotCrash {
     until_ms: u64,
@@ -231,7 +232,7 @@ impl Faults {
         }
     }
 
-    /// Crashes the servers whose snapshot crash trigger has fired.
+    /// Crashes each server that has a pending snapshot crash and has started to receive or install a snapshot.
     fn fire_snapshot_crashes(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
         for (server, snapshot_crash) in self.snapshot_crashes.clone() {
             let triggered = self.machines.disk(server).is_some_and(|disk| {
@@ -522,7 +523,8 @@ impl Faults {
         }
     }
 
-    /// Fills one disk, or enough disks that no quorum remains, leaving the same free space on each.
+    /// Fills either one disk, or so many disks that the servers with free space no longer form a quorum. The same
+    /// amount of free space is left on each filled disk.
     fn fill(&mut self, now_ms: u64, server: u64) {
         let machines = self.machines.count();
         let count = match self.random.random_range(0..3) {

@@ -17,7 +17,7 @@ use crate::record::Record;
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Page sizes to choose from. 0 means no limit.
 const LIMITS: [usize; 5] = [0, 0, 2, 5, 20];
-/// Interval at which a pause checks whether the simulation is ending.
+/// Interval at which the client, while it pauses between pages, checks whether the simulation is ending.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive failures after which a list is abandoned.
 const MAX_FAILURES: u32 = 5;
@@ -29,11 +29,13 @@ pub struct Lister<'a> {
     /// How long the servers retain history. A continue token that is older than this has expired.
     pub history: Duration,
     pub record: &'a Record,
-    /// The final revision of the simulation, or `u64::MAX` until it is known. Pauses are skipped once it is set.
+    /// The final revision of the simulation, or `u64::MAX` until that revision is known. Once it is known, the client
+    /// no longer pauses between pages.
     pub last_revision: &'a AtomicU64,
 }
 
-/// A page with the continue token for the next one, or a 410 Gone response with its replacement token.
+/// The response to a list request: a page with the continue token for the next page, or 410 Gone with the token that
+/// replaces the expired token.
 enum ListResponse {
     Page(Page, Option<String>),
     Expired(Option<String>),

@@ -50,7 +50,8 @@ use trireme_state::{Command, Compare, MemoryView, Operation, Transition, Txn};
 use crate::runner::Outcome;
 use drive::{Workload, drive};
 
-/// Number of stores per seed, and of commands applied to each. The comparison is quadratic in the number of revisions.
+/// Number of stores per seed, and number of commands applied to each store. The cost of comparing a store with the
+/// model is quadratic in the number of revisions.
 const STORES: u64 = 20;
 const COMMANDS: u64 = 80;
 /// A small set of keys, with zero bytes and common prefixes, so that operations collide.
@@ -84,8 +85,8 @@ const WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 21] = [
 ];
 /// Number of workloads per seed. The first six seeds cover all of them.
 const WORKLOADS_PER_SEED: usize = 4;
-/// Number of seeds after which the workload selection repeats. It is independent of the number of workloads, so that a
-/// regression seed keeps its workloads when more are added.
+/// Number of seeds after which the selection of workloads repeats. The cycle length does not depend on the number of
+/// workloads, so that a regression seed still selects the same workloads after new workloads are added.
 const SEED_CYCLE: usize = 20;
 
 #[derive(Default)]
@@ -281,8 +282,8 @@ fn command(random: &mut ChaCha8Rng) -> Command {
     })
 }
 
-/// Applies random commands to a store and to the model one at a time, and to a second store in batches, and compares
-/// the results.
+/// Applies the same random commands to two stores and to the naive model, and compares the results. The first store and
+/// the model apply the commands one at a time. The second store applies them in batches.
 fn store(random: &mut ChaCha8Rng, results: &mut Results) {
     let (mut view, mut batched, mut naive) =
         (MemoryView::new(), MemoryView::new(), NaiveStore::default());

@@ -161,7 +161,8 @@ impl Machines {
             .collect()
     }
 
-    /// Returns the machine and replica of the self-declared leader with the highest term.
+    /// Returns the machine and replica of the server with the highest term among the servers that consider themselves
+    /// leader.
     fn newest_leader(&self) -> Option<(u64, Arc<Replica>)> {
         let leading = self.running().into_iter().filter_map(|(machine, replica)| {
             let leadership = *replica.leadership().borrow();

@@ -1,6 +1,6 @@
-//! A simulated operator that changes the membership. It removes a server, wipes its disk, adds the machine again under
-//! a new ID and promotes it, and it transfers leadership. Like a real operator, it sends requests to any server and
-//! retries until the cluster reports the desired state.
+//! A simulated operator that changes the Raft membership. The operator removes a server, wipes the server's disk, adds
+//! the machine again as a learner with a new ID, and promotes the learner. It also transfers leadership. Like a real
+//! operator, it sends requests to any server and retries until the cluster reports the desired state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,13 +27,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(3_000);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// First ID that is assigned to a server on a wiped disk.
 const FIRST_NEW_ID: u64 = 100;
-/// A key that only the operator writes, as a barrier. Once a write to it is committed, so is every earlier log entry.
+/// A key that only the operator writes, and that serves as a barrier: once a write to this key is committed, every
+/// earlier log entry is committed too.
 const BARRIER_KEY: &str = "operator";
 
 pub struct Operator {
     pub seed: u64,
     pub machines: Machines,
-    /// Maximum interval between two changes.
+    /// Maximum interval between two membership changes.
     pub pause_ms: u64,
     pub record: Record,
     /// When set, the operator starts no new changes.
@@ -162,7 +163,8 @@ impl OperatorState {
             let removed = if listed {
                 self.change(&format!("remove/{id}")).await
             } else {
-                // The removal may be uncommitted and could still be lost, so commit a write and check again.
+                // The removal may not be committed yet, and could still be lost. Commit a later write, which also
+                // commits all earlier log entries, and then check the membership again.
                 self.write_barrier().await
                     && self.members().await.is_some_and(|members| {
                         !members.voters.contains(&id) && !members.learners.contains(&id)
@@ -175,7 +177,8 @@ impl OperatorState {
             }
             return false;
         }
-        // Remove members left behind by an attempt with an unknown outcome.
+        // Remove any member whose ID belongs to no installed server. An earlier membership change with an unknown
+        // outcome can leave such a member behind.
         let known = |id: &u64| installed.values().any(|installed| installed == id);
         let all_members = members.voters.union(&members.learners);
         if let Some(orphan) = all_members.copied().find(|id| !known(id)) {

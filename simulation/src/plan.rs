@@ -122,8 +122,8 @@ pub struct Plan {
     pub change_ms: u64,
     /// If true, all disks are full for a while at the end of the run.
     pub full_disks: bool,
-    /// Mean interval between release changes. If it is not 0, the servers start as the first release. If it is 0, all
-    /// servers run the current release throughout.
+    /// Mean interval between upgrades or rollbacks of a server. If the interval is not 0, the servers start with the
+    /// first release. If it is 0, all servers run the current release throughout.
     pub upgrade_ms: u64,
     pub disk: DiskProfile,
     pub weights: Weights,

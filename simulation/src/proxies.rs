@@ -72,8 +72,8 @@ const WRITE_TIMEOUT_MS: u64 = 15_000;
 /// Duration of the fault-free phase at the start.
 const WARMUP_MS: u64 = 1_000;
 /// Time within which a proxy must have the latest configuration once all faults are healed and all objects are written.
-/// Detecting a dead connection takes two keepalive periods of 5 s, reconnecting takes 4 s (twice the maximum backoff of
-/// 2 s), and one second covers everything else.
+/// Detecting a dead xDS connection takes two keepalive periods of 5 s each, reconnecting takes 4 s (twice the maximum
+/// backoff of 2 s), and one more second covers everything else.
 const CONVERGENCE_TIMEOUT_MS: u64 = 10_000 + 4_000 + 1_000;
 /// Duration of the complete control plane outage, during which there are no other faults.
 const OUTAGE_MS: u64 = 2_000;
@@ -166,7 +166,8 @@ impl World<'_> {
         (0..POLL_STEPS).all(|_| self.step(false))
     }
 
-    /// Runs until all queued writes are acknowledged and applied on the leader, and returns the mesh built from them.
+    /// Runs the simulation until all queued writes are acknowledged and applied on the leader. Returns the mesh that is
+    /// built from the stored objects.
     fn wait_for_writes(&mut self, phase_name: &str) -> anyhow::Result<Option<Mesh>> {
         let end_ms = now_ms() + WRITE_TIMEOUT_MS;
         loop {

@@ -28,7 +28,7 @@ pub struct Recorded {
     pub cluster_versions: Vec<VersionObservation>,
     pub watchers: Vec<Watcher>,
     pub listings: Vec<Listing>,
-    /// The writes to the clients' keys, as applied by the first server to apply them.
+    /// The writes to the clients' keys. Each write is recorded by the first server that applies it.
     pub written: Vec<Write>,
     /// The revision up to which `written` is complete.
     pub written_through: u64,

@@ -219,7 +219,8 @@ pub fn seed(seed: u64, options: &Options) -> anyhow::Result<Report> {
     use sha2::{Digest, Sha256};
     let first = start(seed, options)?;
     let second = options.twice.then(|| start(seed, options)).transpose()?;
-    // Both children write to pipes. Read the second on another thread so that neither blocks.
+    // Both child processes write their output to pipes. Read the output of the second child on another thread, so that
+    // neither child blocks on a full pipe.
     let second = second.map(|child| std::thread::spawn(move || finish(child)));
     let (trace, summary) = finish(first)?;
     if options.trace {

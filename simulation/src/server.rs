@@ -28,7 +28,8 @@ pub const PEER_PORT: u16 = 7000;
 pub const API_PORT: u16 = 6443;
 /// Prefix of the keys that raw transactions modify. It is also the HTTP path prefix for accessing them.
 pub const RAW_PREFIX: &str = "/simulation/";
-/// Idle timeout of a client connection, whose client may have vanished.
+/// Idle timeout of a client connection. The timeout is needed because a client may vanish without closing its
+/// connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The configuration that a machine needs to start and restart its server.
@@ -112,8 +113,8 @@ pub async fn supervise(
     std::future::pending().await
 }
 
-/// Handles a rollback that came too late, after the store was marked as unreadable by the old release. The next start
-/// uses a release that supports the store.
+/// Handles a rollback to an old release that came too late: the store is already marked with a cluster version that the
+/// old release cannot read. The next start uses a release that supports the store.
 async fn handle_late_rollback(server: &Server, version: u32) -> Exit {
     let host_name = name(server.machine);
     let supported = RELEASES

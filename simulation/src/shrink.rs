@@ -12,7 +12,7 @@ use crate::runner::{self, Kind, Options};
 
 /// Maximum number of simulation runs. Each takes a few seconds.
 const MAX_RUNS: u64 = 200;
-/// Number of steps in which shorter fault phases are tried.
+/// Number of increments into which the fault phase is divided when shorter durations are tried.
 const TIME_STEPS: u64 = 8;
 
 /// Returns the property name of a violation: the text before the details, without digits.
@@ -29,13 +29,14 @@ struct Shrinker {
     best: Reduction,
     /// Numbers of the faults in the smallest failing run.
     faults: Vec<u64>,
-    /// The trace lines of those faults.
+    /// The trace lines of the faults in `faults`.
     fault_lines: Vec<String>,
     runs: u64,
 }
 
 impl Shrinker {
-    /// Runs a reduced simulation, and adopts the reduction if it still fails. Returns true in that case.
+    /// Runs the simulation with `reduction` applied. If the simulation still fails, keeps the reduction as the best so
+    /// far and returns true.
     fn attempt(&mut self, description: &str, reduction: Reduction) -> anyhow::Result<bool> {
         if self.runs >= MAX_RUNS || reduction == self.best {
             return Ok(false);
@@ -145,7 +146,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
     }
     let no_watchers = shrinker.with(|it| it.watchers = Some(0));
     shrinker.attempt("no watchers", no_watchers)?;
-    // Fewer clients may need fewer faults.
+    // With fewer clients, fewer faults may be enough to reproduce the failure, so try to remove faults again.
     shrinker.fewer_faults()?;
     println!("after {} runs, these faults remain:", shrinker.runs);
     for line in &shrinker.fault_lines {

@@ -20,7 +20,8 @@ pub use tcp::{TcpListener, TcpStream};
 
 /// Length of one simulation step. The driver's view of the hosts is at most this old.
 const STEP_NS: u64 = 1_000_000;
-/// Interval at which an idle host is polled, because the driver also signals hosts outside the network.
+/// Interval at which an idle host is polled. Polling is needed because the driver can also signal a host directly,
+/// without sending a packet that would wake the host.
 const IDLE_POLL_NS: u64 = 50_000_000;
 
 /// The exit result of a host's program.
@@ -28,7 +29,8 @@ pub type Exit = Result<(), Box<dyn std::error::Error>>;
 type Program = Pin<Box<dyn Future<Output = Exit>>>;
 
 struct Process {
-    // Fields are dropped in this order. Tasks may access their runtime until the very end.
+    // Fields are dropped in declaration order, and the order matters: tasks may access their runtime until they are
+    // dropped.
     runtime: Runtime,
     tasks: LocalSet,
     main: JoinHandle<Exit>,
@@ -192,7 +194,8 @@ impl<'a> Sim<'a> {
         }
     }
 
-    /// Powers off a host without closing its connections. Its peers receive nothing until it is back.
+    /// Powers off a host without closing its connections. Its peers receive nothing from it until it is powered on
+    /// again.
     pub fn cut_power(&mut self, name: impl AsRef<str>) {
         if let Some((machine, host)) = self.host_mut(name.as_ref()) {
             with(|network| network.power(machine, false));

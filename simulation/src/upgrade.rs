@@ -12,7 +12,7 @@ pub const RELEASES: [Release; 3] = [Release::First, Release::This, Release::Next
 pub struct Upgrades {
     random: ChaCha8Rng,
     machines: Machines,
-    /// Mean interval between release changes. 0 disables them.
+    /// Mean interval between upgrades or rollbacks of a server. 0 disables upgrades and rollbacks.
     pause_ms: u64,
     next_ms: u64,
 }
@@ -39,8 +39,8 @@ impl Upgrades {
         }
         let machine = self.random.random_range(1..=self.machines.count());
         let now = self.machines.release(machine);
-        // Like an operator, check the cluster version before a rollback. It may still be finalized immediately
-        // afterwards.
+        // Check the finalized cluster version before a rollback, as an operator would. The leader may still finalize a
+        // newer version immediately after this check.
         let finalized = self.machines.cluster_version();
         let candidates: Vec<Release> = match self.random.random_bool(0.6) {
             true => RELEASES

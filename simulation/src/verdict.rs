@@ -38,7 +38,8 @@ fn value(key: &str, kv: &KeyValue) -> Option<u64> {
 
 fn end_of(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
-    // Both prefixes end with a slash.
+    // Incrementing the last byte gives the end of the key range. This cannot overflow, because both prefixes end with a
+    // slash.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }
@@ -79,8 +80,8 @@ fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)
     }
 }
 
-/// Records a store's writes that are not recorded yet. This happens during the run, because most of them are compacted
-/// by the end.
+/// Records the writes in a store's history that are not recorded yet. Writes are recorded during the run, because most
+/// of them have been compacted by the time the run ends.
 pub fn record_writes(record: &Record, disk: &Disk) {
     let through = record.lock().written_through;
     match writes_after(disk, through) {

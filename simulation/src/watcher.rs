@@ -1,5 +1,6 @@
-//! A simulated informer. It watches the ConfigMaps through any reachable server, and resumes from its last revision
-//! when a stream ends. It occasionally disconnects for so long that this revision is compacted, and then relists.
+//! A simulated informer. It watches the ConfigMaps through any reachable server, and resumes from the last revision
+//! that it received when a watch stream ends. Occasionally it stays disconnected for so long that this revision is
+//! compacted, and must then list the ConfigMaps again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,11 +18,12 @@ use crate::lister::Lister;
 use crate::record::Record;
 use crate::sim::Exit;
 
-/// Idle timeout of a watch stream. It is needed because the network may lose the connection close.
+/// Idle timeout of a watch stream. The timeout is needed because the watcher may never be notified that the server
+/// closed the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum duration of a watch stream, which simulates a client restart.
+/// Maximum duration of a watch stream. Ending the stream after this time simulates a client restart.
 const SESSION_MS: u64 = 6_000;
 
 pub struct WatchClient {
@@ -204,7 +206,8 @@ async fn session(
     session
 }
 
-/// Parses a line of a watch stream. An `ERROR` event yields `Err`, with true if the revision has been compacted.
+/// Parses a line of a watch stream. An `ERROR` event yields `Err(true)` if the watched revision has been compacted, and
+/// `Err(false)` otherwise.
 fn observation(line: &[u8]) -> Option<Result<Observation, bool>> {
     let event: Value = serde_json::from_slice(line).ok()?;
     let object = &event["object"];

@@ -36,7 +36,8 @@ const POLL_MS: u64 = 5;
 const CHANGE_MS: u64 = 30_000;
 /// Time for a server to restart with another release and for the cluster to have a leader again.
 const UPGRADE_MS: u64 = 5_000;
-/// With all disks full: the time for all servers to start rejecting writes, and the observation period that follows.
+/// Durations for the phase in which all disks are full. `FULL_SETTLE_MS` is the time that all servers have to start
+/// rejecting writes. `FULL_OBSERVE_MS` is the observation period that follows.
 const FULL_SETTLE_MS: u64 = 2_500;
 const FULL_OBSERVE_MS: u64 = 2_000;
 /// Time within which writes must succeed again after disk space is freed.
@@ -79,8 +80,8 @@ impl World<'_> {
         false
     }
 
-    /// Fills all disks with no other faults. Writes must be rejected with a disk-full error, reads must continue, and
-    /// writes must resume when space is freed.
+    /// Fills all disks while no other fault is active. Writes must be rejected with a disk-full error, reads must
+    /// continue, and writes must resume when space is freed.
     fn fill_disks(&mut self, machines: &Machines, free_bytes: u64) {
         self.record.fault(
             "full",
@@ -140,7 +141,7 @@ impl World<'_> {
         }
     }
 
-    /// Kills the leader with no other faults, and returns the time until a write is acknowledged.
+    /// Kills the leader while no other fault is active, and returns the time until the next write is acknowledged.
     fn kill_leader(&mut self, machines: &Machines, timing: &Timing) -> u64 {
         if !self.run_until(HEAL_MS, false, || is_caught_up(machines)) {
             self.record.violation(format_args!(
@@ -150,8 +151,8 @@ impl World<'_> {
         let Some(leader) = machines.leader() else {
             return 0;
         };
-        // Allow for the leader lease and four elections. About one election in 25 ends in a split vote, so this limit
-        // is exceeded about once in 100,000 runs.
+        // Allow enough time for the leader lease to expire and for four elections. About one election in 25 ends in a
+        // split vote and must be repeated, so this limit is exceeded about once in 100,000 runs.
         let limit_ms = 5 * timing.election_max_ms;
         let killed_ms = self.now_ms();
         let World { sim, faults, .. } = self;
@@ -179,7 +180,8 @@ impl World<'_> {
 /// Number of hosts that the clients share.
 const CLIENT_HOSTS: u64 = 2;
 const OPERATOR_HOST: &str = "operator";
-/// Convergence is checked only at every n-th poll, because it hashes whole states.
+/// Number of polls between two convergence checks. Convergence is not checked at every poll, because the check hashes
+/// the whole state of each server.
 const POLLS_PER_DIGEST: u64 = 4;
 
 /// Returns true if all servers are running and are caught up with the same leader.
@@ -201,8 +203,8 @@ fn is_caught_up(machines: &Machines) -> bool {
         })
 }
 
-/// Returns true if all servers follow the same leader, the members are exactly the installed servers as voters, and all
-/// have the same state at the same index.
+/// Returns true if all servers follow the same leader, the Raft membership consists of exactly the installed servers,
+/// every member is a voter, and all servers have the same state at the same log index.
 fn converged(machines: &Machines) -> bool {
     let replicas = machines.running();
     if replicas.len() as u64 != machines.count() {

@@ -1,13 +1,14 @@
-//! Regression seeds and planted bugs. A regression seed must reproduce its bug while that bug is planted, and pass
-//! without it.
+//! Regression seeds and planted bugs. A regression seed must reproduce its bug while that bug is planted, and must pass
+//! when the bug is not planted.
 
 use std::process::{Command, Output};
 
-/// The planted server bugs, each with the number of seeds within which it must be found. Six of the first ten seeds
-/// find the first bug.
+/// The planted server bugs, each with the number of seeds within which it must be found. `leader_restore` is found by
+/// six of the first ten seeds.
 const WORLD_BUGS_WITHIN: [(&str, &str); 2] = [("leader_restore", "5"), ("level_unasked", "10")];
 
-/// Number of seeds within which each planted controller bug must be found, through the violation listed for it.
+/// Number of seeds within which each planted controller bug must be found. The bug must cause the violation that
+/// `CONTROLLER_BUGS` lists for it.
 const CONTROLLER_BUGS_WITHIN: &str = "16";
 const CONTROLLER_BUGS: [(&str, &str); 4] = [
     ("silent-pod-replaced", "is running twice"),
@@ -77,7 +78,7 @@ fn every_planted_bug_of_servers_is_found_in_a_few_seeds() {
     }
 }
 
-/// The command that shrinking prints must reproduce the failure by itself.
+/// The command line that `--shrink` prints must reproduce the failure without any further arguments.
 #[test]
 fn a_failing_simulation_is_shrunk() {
     let seed = &seeds("leader_restore")[0];

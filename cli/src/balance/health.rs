@@ -1,5 +1,5 @@
-//! Health checks for the load balancer's backends. A TCP connect is not enough: a stopped process still accepts
-//! connections, and a server without quorum only reports that in `/readyz`.
+//! Health checks for the load balancer's backends. A TCP connect is not enough: the kernel still accepts connections
+//! for a suspended process, and a server that has lost quorum reports the loss only through `/readyz`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ impl Server {
     /// Waits until the server is unhealthy.
     pub async fn wait_until_unhealthy(&self) {
         let mut unhealthy = self.unhealthy.subscribe();
-        // The sender lives as long as this server.
+        // The wait cannot fail, because `self` owns the channel's sender.
         unhealthy.wait_for(|unhealthy| *unhealthy).await.ok();
     }
 

@@ -30,8 +30,8 @@ fn ranked(
         let is_local = listen.ip().is_unspecified() && address.ip().is_loopback();
         address == listen || (is_local && address.port() == listen.port())
     };
-    // If a configured address is a member, the other configured addresses are more likely servers that are still
-    // joining than load balancers.
+    // If one configured address belongs to a cluster member, the user probably listed servers. The other configured
+    // addresses are then more likely to be servers that are still joining than to be load balancers.
     let includes_member = configured.iter().any(|it| known.members.contains(it));
     let candidates = known.candidates(configured).into_iter();
     let ranked = candidates.filter_map(|text| {

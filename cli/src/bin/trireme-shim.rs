@@ -1,5 +1,5 @@
-//! The container shim as a separate binary, equivalent to `trireme shim`. Containers then neither wait for server-only
-//! code to load nor keep it in memory.
+//! The container shim as a separate binary, equivalent to `trireme shim`. The separate binary omits the server code, so
+//! a container's shim neither spends time loading that code nor keeps it in memory.
 
 #![forbid(unsafe_code)]
 

@@ -25,7 +25,7 @@ pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> 
         let Some(list) = list(client, kind, namespace, &mut snapshot).await? else {
             continue;
         };
-        // The first list returns the latest revision, and all later lists use the same one.
+        // The first list request reads at the latest revision, and all later list requests read at that same revision.
         if snapshot.revision.is_empty() {
             snapshot.revision = list.resource_version;
         }

@@ -14,7 +14,7 @@ use trireme_model::{defaults, meta, strategy, validate};
 
 #[derive(Debug, Default)]
 pub struct Manifests {
-    /// Objects that affect scheduling, validated as the API server would.
+    /// The objects that affect scheduling, validated as the API server would validate them.
     pub objects: Vec<(Kind, Value)>,
     pub priority_classes: Vec<Value>,
     /// Kind and name of every other object.

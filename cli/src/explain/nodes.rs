@@ -10,11 +10,12 @@ use crate::output::table;
 const MAX_COLUMNS: usize = 5;
 /// Maximum number of nodes listed by name; the rest are counted.
 const MAX_NAMES: usize = 3;
-/// Maximum number of lines that list rejected nodes. If there would be more, nodes are grouped without their resource
-/// amounts, and each group shows one node as an example.
+/// Maximum number of lines that list rejected nodes. If more lines would be needed, nodes are grouped by reason alone,
+/// ignoring the resource amounts, and each group shows one node as an example.
 const MAX_LINES: usize = 12;
 
-/// Formats the scores by plugin: first for the pod's current or next node, then for the best other nodes.
+/// Formats the scores by plugin. The first column is the node that the pod is assigned to or would be assigned to next,
+/// followed by the other nodes with the highest scores.
 pub fn scores(explanation: &Explanation) -> String {
     let assigned = explanation.node.as_ref().or(explanation.next.as_ref());
     let fitting = explanation.nodes.iter().filter(|it| it.reasons.is_empty());
@@ -42,7 +43,7 @@ pub fn scores(explanation: &Explanation) -> String {
 /// Formats the reasons why a node was rejected, optionally with resource amounts.
 fn rejection_reasons(node: &NodeExplanation, with_amounts: bool) -> String {
     let reasons = node.reasons.iter().map(|it| {
-        // Kubernetes prefixes these messages with a node count.
+        // Kubernetes messages have the form "3 node(s) ...". No count is shown here, so drop the "node(s)" as well.
         let reason = it.reason.trim_start_matches("node(s) ");
         match it.detail.as_str() {
             detail if with_amounts && !detail.is_empty() => format!("{reason}: {detail}"),

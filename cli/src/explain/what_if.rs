@@ -19,7 +19,7 @@ pub async fn run(
     output: Format,
 ) -> Result<()> {
     let mut required_kinds = scheduler::required_kinds().to_vec();
-    // Also read the kinds that the manifests may update.
+    // Also read the workload kinds, because the manifests may update existing workloads.
     required_kinds.extend([
         kinds::DEPLOYMENT,
         kinds::STATEFUL_SET,

@@ -74,7 +74,8 @@ pub async fn run(
     let mut building = stores.store.build(&build_options, &sandbox);
     let built = tokio::select! {
         built = &mut building => built.map_err(anyhow::Error::from),
-        // If a command is running, the sandbox kills it and the build then fails by itself.
+        // If a `RUN` step is in progress, the sandbox kills its command and the build then fails by itself, so wait for
+        // that failure.
         () = shutdown.cancelled() => match sandbox.is_busy() {
             true => building.as_mut().await.map_err(anyhow::Error::from),
             false => Err(anyhow::anyhow!("interrupted")),

@@ -12,14 +12,15 @@ use trireme_network::{Cidr, firewall, topology};
 
 use crate::up::{network, record};
 
-/// Values of N in 10.89.N.0/24, above the range that `trireme up` uses. This limits the number of concurrent builds.
+/// Values of N for the build subnets 10.89.N.0/24, above the values that `trireme up` uses. Each build needs its own
+/// subnet, so the size of this range limits the number of concurrent builds.
 const NUMBERS: std::ops::RangeInclusive<u8> = 251..=254;
 const PREFIX_LENGTH: u8 = 24;
 const FILE: &str = "uplink.json";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// Record of the network resources. It is written before they are created, so that they can be removed after a build
-/// was killed.
+/// Record of a build's network resources. The record is written before the resources are created, so that they can be
+/// removed even if the build is killed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct NetworkRecord {
     number: u8,
@@ -93,7 +94,7 @@ pub async fn create(directory: &Path) -> Result<BuildNetwork> {
                 address: SocketAddr::from((gateway, 53)),
                 upstreams: upstreams(&host_resolv_conf, gateway),
             };
-            // No cluster records: every query is forwarded.
+            // The snapshot has no cluster DNS records, so the DNS server forwards every query.
             let empty_snapshot = Arc::new(Snapshot::new("cluster.local", Vec::new()));
             let (_, names) = tokio::sync::watch::channel(empty_snapshot);
             let server = Server::start(config, names).await?;
@@ -127,7 +128,7 @@ fn allocate_subnet(directory: &Path) -> Result<NetworkRecord> {
     )
 }
 
-/// Removes the resources that [`create`] created, even if it was interrupted.
+/// Removes the resources that [`create`] created, even if [`create`] was interrupted.
 pub fn remove(directory: &Path) -> Result<()> {
     let path = directory.join(FILE);
     let Ok(text) = std::fs::read(&path) else {

@@ -1,7 +1,7 @@
 //! Build sandbox: runs the `RUN` steps of a build in ordinary containers with their own network.
 //!
-//! All state is under one directory, which is locked for the duration of the build. The next build cleans up the
-//! processes, mounts and network of a build that was killed.
+//! All state is under one directory, which is locked for the duration of the build. If a build is killed, the next
+//! build cleans up the processes, mounts and network that were left behind.
 
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -27,14 +27,14 @@ use crate::shim;
 const POD: &str = "build";
 /// Interval at which a step's output is copied to the terminal.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum size of a step's log file. The output is displayed long before it reaches this size.
+/// Maximum size of a step's log file. Output is copied to the terminal long before the file reaches this size.
 const LOG_MAX_BYTES: u64 = 1 << 30;
 const HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n";
 /// Directories that the container runtime mounts itself.
 const MOUNTED: [&str; 3] = ["proc", "dev", "sys"];
 
 pub struct BuildSandbox {
-    /// Parent directory of the builds of this image store.
+    /// The directory that contains one subdirectory for each build that uses this image store.
     directory: PathBuf,
     shutdown: CancellationToken,
     resources: OnceCell<SandboxResources>,
@@ -318,7 +318,7 @@ impl Tail {
             Err(error) => return Err(error),
         };
         if file.metadata()?.len() < self.offset {
-            // The log was restarted at its size limit.
+            // The log file reached its size limit and was started again, so read it from the beginning.
             self.offset = 0;
         }
         file.seek(SeekFrom::Start(self.offset))?;
@@ -394,7 +394,7 @@ async fn tear_down(runtime: &Runtime, staging_dir: StagingDir) -> Result<()> {
     };
     let result = all.await;
     if result.is_err() {
-        // Keep the directory: the next build needs its records to retry the cleanup.
+        // Keep the directory: the next build needs the records in it to retry the cleanup.
         std::mem::forget(staging_dir);
     }
     result

@@ -1,8 +1,8 @@
 //! Locates the image stores of this machine and its nodes.
 //!
-//! Images that are built, pulled or imported with `trireme image` are kept complete in a separate store, so that they
-//! can be used as base images, pushed and exported. Each local node's store has hard links to the files that containers
-//! need.
+//! Images that are built, pulled or imported with `trireme image` are kept in full in a store that is separate from the
+//! nodes' stores, so that they can be used as base images, pushed and exported. Each local node's store has hard links
+//! to only those files that containers need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -28,8 +28,8 @@ const SHORT_ID_LENGTH: usize = 12;
 
 #[derive(Args, Debug)]
 pub struct StoreFlags {
-    /// Data directory of `trireme up` or of the node that receives the images [default: that of the cluster or node on
-    /// this machine]
+    /// Data directory of `trireme up` or of the node that receives the images [default: the data directory of the
+    /// cluster or node on this machine]
     #[arg(long, global = true)]
     data: Option<PathBuf>,
     /// Registry mirrors and credentials, in the format of k3s's registries.yaml [default: the file that the cluster was
@@ -179,12 +179,13 @@ fn images_of(state: &State) -> Result<PathBuf> {
     Ok(data.join("images"))
 }
 
-/// Shares locally built images with the cluster's nodes that lack them, such as new or wiped nodes.
+/// Shares locally built images with the nodes that do not have them yet, such as new or wiped nodes.
 pub async fn share_with_cluster(state: &State) -> Result<()> {
     share_from(&images_of(state)?, data_of_nodes(state)).await
 }
 
-/// Shares the locally built images that `trireme leave` kept in `data` with a node that has joined.
+/// Shares locally built images with a node that has just joined. The images are those that an earlier `trireme leave`
+/// left in `data`.
 pub async fn share_with_node(name: &str, data: &Path) -> Result<()> {
     share_from(
         &data.join("built"),
@@ -218,7 +219,8 @@ async fn share_from(directory: &Path, nodes: Vec<(String, PathBuf)>) -> Result<(
     for (name, data) in nodes {
         let store = open(&data).await?;
         for image in &images {
-            // Do not overwrite a name: the node may have pulled a newer image.
+            // Share the image only if the node lacks one of the image's names. An existing name should not be
+            // overwritten, because the node may have pulled a newer image under that name.
             let lacks = |name: &String| {
                 !name.contains('@') && store.get(name).is_ok_and(|found| found.is_none())
             };

@@ -259,8 +259,8 @@ fn envoy(options: &Options, servers: &[String], node: &NodeIdentity, ca: &str) -
     }))
 }
 
-/// Configures Envoy's Google gRPC client, which rereads the token file for each new stream. The token is rotated long
-/// before it expires.
+/// Configures Envoy to use its Google gRPC client, which rereads the token file for each new stream and therefore picks
+/// up rotated tokens. The token is rotated long before it expires.
 fn google_grpc(target: &str, token_file: &str, ca: &str) -> Value {
     json!({
         "target_uri": target,
@@ -285,8 +285,8 @@ fn google_grpc(target: &str, token_file: &str, ca: &str) -> Value {
     })
 }
 
-/// Returns one gRPC target for all servers. The client uses the first reachable one and fails over when it stops
-/// responding.
+/// Returns a single gRPC target that lists all servers. The gRPC client uses the first reachable server and fails over
+/// when that server stops responding.
 fn target(servers: &[String]) -> Result<String> {
     let mut addresses = Vec::new();
     for server in servers {

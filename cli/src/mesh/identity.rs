@@ -18,12 +18,13 @@ use crate::output::Format;
 const CONTAINER: &str = "istio-proxy";
 /// Admin port of the proxy in the pod's network namespace.
 const ADMIN_PORT: u16 = 15000;
-/// First byte of a final binary WebSocket frame, and of a close frame.
+/// The first byte of a WebSocket frame: `BINARY` for a binary frame with the FIN bit set, and `CLOSE` for a close
+/// frame.
 const BINARY: u8 = 0x82;
 const CLOSE: u8 = 0x88;
 /// Timeout for the entire query. Starting a process in a container takes less than a second.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum response size. A gateway with a thousand certificates returns a tenth of this.
+/// Maximum response size. The response of a gateway with a thousand certificates is about a tenth of this size.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 #[derive(Args, Debug)]

@@ -51,13 +51,13 @@ pub struct Observer {
     client: Client,
     /// Namespace to observe; empty for all namespaces.
     pub namespace: String,
-    /// Servers that were missing from the last response.
+    /// The servers whose traffic data was missing from the last response.
     missing: BTreeSet<String>,
 }
 
 impl Scope {
-    /// Returns an observer for the target. Fails if the target does not exist, which would otherwise look like an
-    /// absence of traffic.
+    /// Returns an observer for the target. Fails if the target does not exist, because a missing target would otherwise
+    /// look like a target without traffic.
     pub async fn observer(self, target: Option<&Target>) -> Result<Observer> {
         let connection = self.cluster.connect()?;
         let client = connection.client()?;
@@ -111,7 +111,8 @@ impl Observer {
         Ok(response.found)
     }
 
-    /// Returns a peer's display name, qualified with its namespace if that is not the observed one.
+    /// Returns a peer's display name. The name includes the peer's namespace if the peer is outside the observed
+    /// namespace.
     pub fn name(&self, peer: &Party) -> String {
         match peer.name.as_str() {
             "" => "-".to_owned(),

@@ -10,7 +10,8 @@ use trireme_client::{KnownServers, client_config, tcp_dialer};
 use trireme_identity::{Credential, ReloadableCertificate, RenewalProof, TrustStore, Validity};
 use trireme_server::Directory;
 
-/// Maximum interval between checks, in case the machine was suspended or its clock was changed.
+/// Maximum interval between checks of the certificate. The limit ensures that a due renewal is noticed after the
+/// machine was suspended or its clock was changed.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum delay before retrying a failed renewal. A third of the certificate's lifetime is left for retries.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -127,7 +128,8 @@ impl Renewal {
 
     async fn renew(&self, next: Option<&str>) -> Result<()> {
         let (proof, key_pem) = RenewalProof::make(&read(&self.directory)?)?;
-        // Connect without a client certificate, which may have expired. The renewal proof authenticates the node.
+        // Connect without the client certificate, because it may have expired. The signed proof in the renewal request
+        // authenticates the node instead.
         let stored_ca = read_ca(&self.directory)?;
         let tls = client_config(next.unwrap_or(&stored_ca), None)?;
         let servers = self.servers();
@@ -138,7 +140,8 @@ impl Renewal {
         };
         self.directory.write_credential("node", &credential)?;
         self.identity.replace(&credential)?;
-        // Store the CA last, so that every check detects the change until the node has a certificate from the new CA.
+        // Store the new CA last. Until the node has a certificate from the new CA, the stored CA then still differs
+        // from the cluster's CA, so the next check retries the renewal.
         if let Some(ca_pem) = next {
             self.directory.write("tls/ca.pem", ca_pem)?;
         }

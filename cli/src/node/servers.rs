@@ -7,7 +7,8 @@ use trireme_client::KnownServers;
 pub struct SavedServers {
     /// All addresses, in order of preference. Releases before 0.2.0 only read this field.
     pub servers: Vec<String>,
-    /// The addresses in `servers` that belong to members. They are dropped when the member is removed.
+    /// The addresses in `servers` that belong to cluster members. Such an address is dropped when its member is removed
+    /// from the cluster.
     #[serde(default)]
     pub members: Vec<String>,
 }
@@ -19,7 +20,8 @@ impl SavedServers {
         KnownServers { members, others }
     }
 
-    /// Replaces the addresses. Those that remain keep their order, so that nodes stay spread over the servers.
+    /// Replaces the saved addresses. The addresses that remain keep their order, so that the nodes stay spread over the
+    /// servers.
     pub fn update(&mut self, known: &KnownServers) {
         let mut servers = known.candidates(&[]);
         let position = |address: &String| self.servers.iter().position(|it| it == address);

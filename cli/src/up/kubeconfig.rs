@@ -17,7 +17,8 @@ fn url(api_port: u16) -> String {
     format!("https://{}", address(api_port))
 }
 
-/// Refreshes `file`, or creates it from the server's kubeconfig `source` if it does not describe this cluster.
+/// Refreshes the credentials in `file`. If `file` does not describe this cluster, creates it from the server's
+/// kubeconfig `source` instead.
 pub fn ensure(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     let existing = read(file).unwrap_or_default();
     let mut clusters = existing["clusters"].as_array().into_iter().flatten();
@@ -30,13 +31,13 @@ pub fn ensure(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     write(file, &document)
 }
 
-/// Copies the CA and the administrator's certificate, which servers renew, from `source` into `file`, and changes nothing
-/// else. A missing file is created.
+/// Copies the CA and the administrator's certificate, which the servers renew, from `source` into `file`. Nothing else
+/// in `file` is changed. If `file` is missing, it is created.
 pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     if !file.exists() {
         return ensure(file, source, api_port);
     }
-    // If the file is invalid, the command reports that when it loads the file.
+    // Ignore an invalid file here. The command reports the error later, when it loads the file.
     let Ok(before) = read(file) else {
         return Ok(());
     };
@@ -61,7 +62,7 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     }
 }
 
-/// Returns the fields of the cluster or user of this name.
+/// Returns the fields of the kubeconfig's cluster or user entry named `name`.
 fn entry_fields<'a>(document: &'a mut Value, kind: &str, name: &Value) -> Option<&'a mut Value> {
     let entries = document.get_mut(format!("{kind}s"))?.as_array_mut()?;
     let entry = entries.iter_mut().find(|entry| entry["name"] == *name)?;

@@ -88,7 +88,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     }
     let _lock = state::lock(&data)?;
     let existing = State::load(&data)?;
-    // An interrupted start removes the cluster only if all of its state is from this run.
+    // If `up` is interrupted, it removes the cluster only if this run created all of the cluster's state.
     let is_new = existing.is_none() && !down::check_new_cluster(&data)?;
     let mut state = match existing {
         Some(state) => {
@@ -182,8 +182,8 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         .iter()
         .map(|machine| machine.name.clone())
         .collect();
-    // Prefer a server that still has its state. One that lost its directory must join the others, or it would bootstrap
-    // a second cluster.
+    // Start with a server that still has its state. A server that lost its data directory must join the others; if it
+    // were started first, it would bootstrap a second cluster.
     let existing = state
         .servers()
         .find(|machine| machine.data.join("server.json").exists());
@@ -285,7 +285,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     Ok(())
 }
 
-/// Returns a machine's command-line arguments, the same that an operator would use on a real machine.
+/// Returns a machine's command-line arguments. An operator would use the same arguments on a real machine.
 fn arguments(
     machine: &Machine,
     first: &Machine,
@@ -346,7 +346,8 @@ fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {
     } else {
         println!("  kubectl create deployment web --image=trireme.local/hello --replicas=2");
     }
-    // A cluster of two servers loses quorum if one is killed.
+    // Suggest killing the leader only if there are at least three servers: a cluster of two servers loses quorum when
+    // one server is killed.
     if state.servers().count() > 2 {
         println!(
             "  kill -9 <PID of the leader above>; {program} status --data {}    # the cluster stays available",

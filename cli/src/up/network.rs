@@ -31,8 +31,8 @@ const MAX_PORT_ATTEMPTS: u16 = 200;
 /// Allocates names and addresses for a new cluster and creates its bridge, under a lock that serializes concurrent `up`
 /// commands.
 ///
-/// If the primary pod CIDR is IPv6, the machines get addresses in the same IP families as the pods. Otherwise they only
-/// get IPv4, which can carry IPv6 pod traffic too.
+/// If the primary pod CIDR is IPv6, the machines get addresses in the same IP families as the pods. Otherwise the
+/// machines get only IPv4 addresses, because an IPv4 network between machines can also carry IPv6 pod traffic.
 pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<State> {
     let _lock = lock()?;
     let number = free_subnet()?;
@@ -153,8 +153,8 @@ fn connect_machine(state: &State, machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Reclaims the subnet of an existing cluster. Fails if another cluster has taken its number since the host was
-/// rebooted.
+/// Reclaims the subnet of an existing cluster. Fails if, after a reboot of the host, another cluster has taken this
+/// cluster's number (the N in 10.89.N.0/24).
 pub fn reclaim(state: &State, data: &Path) -> Result<()> {
     let _lock = lock()?;
     if let Some(other) = record::successor(state, data) {
@@ -169,7 +169,7 @@ pub fn reclaim(state: &State, data: &Path) -> Result<()> {
     record::write(state)
 }
 
-/// Creates any missing namespaces and veth pairs of the machines. Idempotent.
+/// Creates each machine's network namespace and veth pair if they are missing. Idempotent.
 pub fn connect(state: &State) -> Result<()> {
     if !topology::link_exists(&state.bridge)? {
         create_bridge(state)?;
@@ -267,8 +267,8 @@ pub fn lock() -> Result<nix::fcntl::Flock<File>> {
 }
 
 fn free_subnet() -> Result<u8> {
-    // A cluster that is being removed keeps its number until its record is deleted, which happens after its bridge is
-    // deleted.
+    // Skip the numbers of recorded clusters. A cluster that is being removed loses its bridge first, but keeps its
+    // number until its host-wide record is deleted.
     let recorded: Vec<String> = record::all().into_iter().map(|it| it.state.id).collect();
     let local_addresses: Vec<Ipv4Addr> = nix::ifaddrs::getifaddrs()
         .context("failed to list this machine's addresses")?
@@ -294,8 +294,9 @@ fn free_subnet() -> Result<u8> {
              `trireme down`")
 }
 
-/// Returns a free port for the load balancer. The search starts at a different port for each cluster number: the port
-/// is only bound once all machines run, so until then it would look free to another cluster.
+/// Returns a free port for the load balancer. The search starts at a different port for each cluster number. The load
+/// balancer binds its port only after all machines are running, so two clusters that start at the same time could
+/// otherwise pick the same port.
 fn free_port(number: u8) -> Result<u16> {
     let first = API_PORT + u16::from(number.saturating_sub(1));
     for port in first..first + MAX_PORT_ATTEMPTS {

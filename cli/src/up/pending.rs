@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::status::is_ready;
 
-/// Waiting reasons of a container that is starting normally.
+/// The values of `state.waiting.reason` for a container that is starting normally.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 /// Node conditions that prevent scheduling while they are true.
 const PRESSURES: [&str; 4] = [

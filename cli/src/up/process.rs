@@ -1,4 +1,4 @@
-//! Starts detached processes that outlive `trireme up`, and later identifies and stops exactly those.
+//! Starts detached processes that outlive `trireme up`. Later commands can identify and stop exactly those processes.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -11,7 +11,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-/// Identifies a process by PID and start time, so that a reused PID is never mistaken for it.
+/// Identifies a process by PID and start time, so that a later process that reuses the PID is never mistaken for the
+/// original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
     pub pid: i32,
@@ -35,8 +36,9 @@ impl ProcessId {
         })
     }
 
-    /// Returns true until the last thread has exited. A killed process shows as a zombie as soon as its main thread
-    /// exits, while a thread that is blocked on disk I/O still holds its files and locks.
+    /// Returns true until the last thread of the process has exited. Checking for the zombie state is not enough: a
+    /// killed process shows as a zombie as soon as its main thread exits, but another thread that is blocked on disk
+    /// I/O can still hold the process's files and locks.
     pub fn is_alive(self) -> bool {
         let zombie = stat_text(self.pid).is_some_and(|stat| stat.starts_with('Z'));
         let threads = stat_field(self.pid, 20).unwrap_or(0);
@@ -67,7 +69,8 @@ impl ProcessId {
             if Instant::now() >= deadline {
                 return false;
             }
-            // Reap the process if it is a child of this one. It is not if an earlier command started it.
+            // Reap the process if it is a child of the current process. A process that an earlier command started is
+            // not a child, so errors are ignored.
             let _ = nix::sys::wait::waitpid(
                 Pid::from_raw(self.pid),
                 Some(nix::sys::wait::WaitPidFlag::WNOHANG),

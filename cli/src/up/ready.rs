@@ -18,7 +18,8 @@ use crate::status::is_ready;
 
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout for each condition. A healthy start takes a few seconds; the rest allows for a slow or busy disk.
+/// Timeout for each condition. A healthy start takes a few seconds; the timeout is much longer to allow for a slow or
+/// busy disk.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Connect timeout. An address in a local network namespace responds immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,8 +30,8 @@ const REPORT_DELAY: Duration = Duration::from_secs(10);
 /// Number of log lines shown when a process has exited.
 const TAIL_LINES: usize = 15;
 
-/// Polls `check` until it returns `None`; `Some` describes what is still missing. Fails early if a machine's process
-/// exits.
+/// Polls `check` until it returns `None`. A `Some` result describes the condition that is not met yet. Fails early if a
+/// machine's process exits.
 pub async fn poll_until(
     state: &State,
     mut check: impl AsyncFnMut() -> Result<Option<String>>,
@@ -120,7 +121,8 @@ pub async fn nodes(
     .await
 }
 
-/// Waits until `address` accepts connections. Replicas that are reported as available may be from before a restart.
+/// Waits until `address` accepts connections. The Deployment's status is not enough, because its count of available
+/// replicas may date from before the cluster was restarted.
 pub async fn wait_until_accepting(state: &State, address: SocketAddr) -> Result<()> {
     poll_until(state, async || {
         let connecting = tokio::net::TcpStream::connect(address);
@@ -181,7 +183,7 @@ pub async fn deployment(
     .await
 }
 
-/// Returns the reasons why a Deployment's pods are not ready, or none if the API is unavailable.
+/// Returns the reasons why a Deployment's pods are not ready, or an empty list if the API is unavailable.
 async fn unready_reasons(client: &Client, state: &State, deployment: &Value) -> Vec<String> {
     let labels = deployment["spec"]["selector"]["matchLabels"].as_object();
     let selector: Vec<String> = labels
@@ -221,7 +223,8 @@ async fn unready_reasons(client: &Client, state: &State, deployment: &Value) -> 
     all
 }
 
-/// Reports each increase of `count` once. Returns a description of what is missing, if anything.
+/// Reports progress each time `count` exceeds the last reported value. Returns a description of what is still missing,
+/// or `None` once `count` has reached `expected`.
 fn progress(
     count: usize,
     expected: usize,

@@ -50,8 +50,8 @@ pub fn of(data: &Path) -> Option<State> {
     found.map(|record| record.state)
 }
 
-/// Returns the data directory of another cluster that has taken this cluster's number, and therefore has the same names
-/// for namespaces, links, rules and cgroups.
+/// Returns the data directory of the cluster that has taken over this cluster's number, if there is such a cluster.
+/// Clusters with the same number use the same names for namespaces, links, firewall rules and cgroups.
 pub fn successor(state: &State, data: &Path) -> Option<PathBuf> {
     let has_same_id = |record: &Record| record.state.id == state.id && record.data != data;
     all()
@@ -75,7 +75,7 @@ pub fn remove(state: &State) {
 }
 
 fn remove_in(records: &Path, state: &State) {
-    // The record may already be deleted, or the host may have rebooted.
+    // Ignore errors: the record may already have been deleted, or lost in a reboot of the host.
     let _ = std::fs::remove_file(path(records, state));
     // This only succeeds after the last record is removed.
     let _ = std::fs::remove_dir(records);

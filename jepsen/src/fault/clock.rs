@@ -29,8 +29,8 @@ pub fn jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Acti
     let environment = [
         ("LD_PRELOAD", LIBRARY),
         ("FAKETIME_TIMESTAMP_FILE", file.to_str().unwrap_or_default()),
-        // Reload the offset every second. The monotonic clock is left alone, because it cannot be set on a real host
-        // either.
+        // Make libfaketime reload the clock offset every second. The monotonic clock is not faked, because it cannot be
+        // set on a real host either.
         ("FAKETIME_CACHE_DURATION", "1"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];

@@ -17,7 +17,8 @@ use rand_chacha::ChaCha8Rng;
 use super::{ActiveFault, follower};
 use crate::cluster::Machines;
 
-/// File system size, enough for the Raft log of one run plus the server's disk reserve. The image file is sparse.
+/// Size of each file system: enough for the Raft log of one run plus the free space that a server keeps in reserve. The
+/// image file is sparse.
 const SIZE: &str = "1G";
 const FROZEN_MS: std::ops::Range<u64> = 20..300;
 const THAWED_MS: std::ops::Range<u64> = 10..100;

@@ -1,6 +1,6 @@
-//! Latency and packet loss between servers. A relay in each server's network namespace intercepts its connections to
-//! the other servers. To a TCP application, a lost segment looks like a pause followed by a burst, which the relay
-//! reproduces.
+//! Injects latency and packet loss between servers. A relay in each server's network namespace intercepts that server's
+//! connections to the other servers. To a TCP application, a lost segment looks like a pause followed by a burst of
+//! data, so the relay simulates loss by pausing.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -26,7 +26,8 @@ const TABLE: &str = "jepsen_link";
 const PEER_PORT: u16 = 6444;
 /// Socket mark that exempts the relay's own connections from interception.
 const MARK: u32 = 0x6a65_7073;
-/// Chunk size. Together with `MAX_CHUNKS`, it limits the data in flight per direction to about a default socket buffer.
+/// Size of the chunks in which the relay forwards data. Together with `MAX_CHUNKS`, it limits the data in flight per
+/// direction to about the size of a default socket buffer.
 const CHUNK_BYTES: usize = 16 * 1024;
 const MAX_CHUNKS: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -39,7 +40,8 @@ struct LinkQuality {
     lost_one_in: Option<u32>,
 }
 
-/// Delay after one loss (Linux's minimum retransmission timeout) and after two, when the timeout has doubled.
+/// Total delay of a chunk that is lost once (Linux's minimum retransmission timeout) and of a chunk that is lost twice
+/// (the timeout doubles for the second retransmission).
 const RETRANSMISSION_MS: [u64; 2] = [200, 600];
 
 impl LinkQuality {
@@ -175,7 +177,7 @@ fn write(mut to: TcpStream, receiver: &Receiver<Chunk>) {
     let _ = to.shutdown(Shutdown::Both);
 }
 
-/// Kills existing connections to other servers, so that they are re-established under the current rules.
+/// Kills the existing connections to other servers, so that they are re-established under the current nftables rules.
 fn reset(namespace: &Path) -> Result<()> {
     let mut command = Command::new("ss");
     command.args(["--kill", "--tcp", "--no-header", "dport", "="]);

@@ -67,7 +67,7 @@ fn remove_rules(rules: &[Rule]) -> Result<()> {
     Ok(())
 }
 
-/// Builds the rules that make each receiver drop packets from the senders paired with it.
+/// Builds the drop rules. Each element of `pairs` is a receiver and the senders whose packets that receiver must drop.
 fn rules(machines: &Machines, pairs: &[(&String, Vec<&String>)]) -> Result<Vec<Rule>> {
     pairs
         .iter()

@@ -15,7 +15,8 @@ fn kill_servers(machines: &Machines, names: Vec<String>) -> Result<Option<Active
         .map(|name| machines.cluster.pid_of(name))
         .collect();
     for pid in pids? {
-        // Stop all processes first, so that they fail simultaneously. Then kill each one and wait for it.
+        // Suspend all processes with SIGSTOP first, so that they fail simultaneously. Then kill each process and wait
+        // for it to exit.
         kill(Pid::from_raw(pid), Signal::SIGSTOP)?;
     }
     for name in &names {

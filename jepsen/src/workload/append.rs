@@ -12,7 +12,7 @@ use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
-/// Names of the lists. Using two reduces conflicts between appends.
+/// Names of the lists. Using two lists instead of one reduces conflicts between appends.
 const NAMES: [&str; 2] = ["list-0", "list-1"];
 
 pub struct Append;
@@ -51,7 +51,7 @@ impl Workload for Append {
     }
 
     async fn work(&self, mut worker: Worker) {
-        // Each client appends from a disjoint set of numbers.
+        // Each client appends numbers that no other client uses.
         let mut next = worker.number as u64;
         while worker.pause_between_operations().await {
             let name = NAMES[worker.random.random_range(0..NAMES.len())];

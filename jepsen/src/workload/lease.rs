@@ -1,5 +1,6 @@
-//! Leader election workload. Clients compete for a Lease as Kubernetes components do. Each holder gets a larger fencing
-//! token, and a guarded resource must never accept a write with an older token.
+//! Leader election workload. Clients compete for a Lease as Kubernetes components do. Each new holder gets a larger
+//! fencing token than the previous holder. A guarded resource must never accept a write whose token is older than one
+//! it has already accepted.
 
 use std::time::Duration;
 
@@ -18,10 +19,10 @@ use crate::history::{Event, operations};
 
 const NAME: &str = "the-one";
 const GUARDED: &str = "guarded";
-/// Lease duration, short enough that a round has many holders.
+/// Lease duration. It is short so that the lease changes hands many times in one round.
 const DURATION: Duration = Duration::from_secs(2);
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
-/// At each renewal, a holder voluntarily releases the lease with a probability of one in this number.
+/// At each renewal, the holder voluntarily releases the lease with a probability of 1/`RELEASES_ONE_IN`.
 const RELEASES_ONE_IN: u32 = 10;
 
 pub struct Lease;
@@ -68,7 +69,8 @@ impl Lease {
             }
             renewal = Instant::now() + RENEW_INTERVAL;
             if !is_running || worker.random.random_ratio(1, RELEASES_ONE_IN) {
-                // The tenure ends before the release is sent.
+                // Record the end of this client's tenure before sending the release, because another client can acquire
+                // the lease as soon as the release is stored.
                 end = Some(Instant::now());
                 set_holder(worker, &lease, "", token).await;
                 break;
@@ -99,8 +101,9 @@ impl Lease {
                 }
             }
         }
-        // Round the end down, because the next holder may start within the same millisecond. The tenure ends at expiry
-        // even if a request was still pending then.
+        // Round the end of the tenure down to a whole millisecond, because the next holder may start within the same
+        // millisecond. The tenure ends no later than the lease's expiry, even if a request was still pending at that
+        // time.
         let end = end.unwrap_or(until).min(until);
         let late = Instant::now().saturating_duration_since(end);
         let late = u64::try_from(late.as_millis()).unwrap_or(0) + 1;
@@ -116,8 +119,8 @@ impl Lease {
     }
 }
 
-/// Performs a fenced write, which only the newest holder may do. The resource stores the token, and the update is
-/// conditional on the version that was read.
+/// Performs a fenced write, which only the newest lease holder may do. The guarded resource stores the writer's fencing
+/// token, and the update is conditional on the `resourceVersion` that was read.
 async fn guarded_write(worker: &mut Worker, token: u64, until: Instant) {
     let Ok(Ok(found)) = tokio::time::timeout_at(
         until,

@@ -29,7 +29,8 @@ fn deployments(namespace: &str) -> String {
     format!("/apis/apps/v1/namespaces/{namespace}/deployments")
 }
 
-/// Returns the pod of every container init process on this host, keyed by PID and start time.
+/// Finds the init process of every container on this host. Returns a map from the process's PID and start time to its
+/// pod.
 fn running_containers(namespace: &str) -> BTreeMap<(i32, u64), String> {
     let mut found = BTreeMap::new();
     let Ok(entries) = std::fs::read_dir("/proc") else {
@@ -90,8 +91,8 @@ pub(super) async fn scan_processes(worker: &mut Worker) {
                         from_ms: worker.recorder().elapsed_ms(),
                         until_ms: scan_started_ms,
                     });
-            // Use the scan's start time as a conservative bound for the last time that the process was alive: it was
-            // either alive then or started later.
+            // Record the start of the scan as the last time at which the process was known to be alive. This bound is
+            // conservative: the scan saw the process at that time or later.
             lifetime.until_ms = lifetime.until_ms.max(scan_started_ms);
         }
         if !worker.sleep_unless_stopped(SCAN_INTERVAL).await {

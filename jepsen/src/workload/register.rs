@@ -15,11 +15,11 @@ use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
-/// Number of registers in use at a time. Clients move to a new set of registers every `ERA_MS`, which keeps each key's
-/// history short.
+/// Number of registers in use at a time. Clients move to a new set of registers every `ERA_MS` milliseconds, which
+/// keeps each register's history short.
 const KEYS: u64 = 3;
 const ERA_MS: u64 = 5_000;
-/// Number of register sets to create. It exceeds the number that one round uses.
+/// Number of register sets to create. One round uses fewer sets than this.
 const ERAS: u64 = 60;
 
 pub struct Register {
@@ -27,7 +27,8 @@ pub struct Register {
     pub swaps: bool,
 }
 
-/// Source of unique values, so that each read identifies the write that it observed.
+/// Source of unique values. Because no value is written twice, the value that a read returns identifies the write that
+/// produced it.
 static NEXT: AtomicU64 = AtomicU64::new(1);
 
 fn name(era: u64, key: u64) -> String {

@@ -1,5 +1,6 @@
 //! StatefulSet workload. Scales and rolls out a StatefulSet and deletes its pods while nodes fail or are partitioned.
-//! Checks, from the container processes, that at most one pod runs per name, and that all pods recover.
+//! It inspects the container processes to check that at most one pod with a given name runs at a time, and it checks
+//! that all pods recover.
 
 use std::time::{Duration, Instant};
 
@@ -148,7 +149,7 @@ impl Workload for StatefulSet {
         let mut last = "no server responded".to_owned();
         worker.process.invoke("return", "", Value::Null);
         while Instant::now() < end {
-            // Repeat the patch on every attempt, because the previous one may have been lost.
+            // Repeat the patch on every attempt, because the previous patch may have been lost.
             let scaled = patch(&mut worker, &json!({"spec": {"replicas": REPLICAS}})).await;
             if let (Ok(()), Ok(response)) = (scaled, worker.client.get(&path).await) {
                 let (status, metadata) = (&response.body["status"], &response.body["metadata"]);
@@ -179,7 +180,8 @@ impl Workload for StatefulSet {
         if found.is_empty() {
             return Verdict::Unknown("none of the workload's pods ran on this host".into());
         }
-        // Lifetimes are keyed by pod name here: at most one may be active per name, regardless of what the API reports.
+        // Process lifetimes are keyed by pod name here: at most one process may be running per pod name, regardless of
+        // what the API reports.
         if let Err(violation) = pod_lifetime::check(&found, &[]) {
             return Verdict::Invalid(violation.to_string());
         }

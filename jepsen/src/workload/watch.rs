@@ -25,14 +25,16 @@ const KEYS: u64 = 8;
 const PREFIX: &str = "written-";
 /// Duration of one watch connection.
 const SESSION_MS: std::ops::Range<u64> = 500..6_000;
-/// One in this many reconnects first sleeps for longer than the test cluster's history retention.
+/// Before one in `SLEEPS_ONE_IN` reconnects, the watcher sleeps for `SLEEP`. The sleep is longer than the test
+/// cluster's history retention, so the watcher's revision can be compacted in the meantime.
 const SLEEPS_ONE_IN: u32 = 8;
 const SLEEP: Duration = Duration::from_secs(12);
 /// Time allowed for the last writes to reach the watchers after all faults are healed.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Retry interval for a write whose outcome is still unknown.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of attempts for one write. They take about two minutes, much longer than any fault lasts.
+/// Maximum number of attempts for one write. All attempts together take about two minutes, much longer than any fault
+/// lasts.
 const MAX_ATTEMPTS: usize = 1_200;
 
 #[derive(Default)]

@@ -1,8 +1,8 @@
 //! Atomic file replacement that is safe against power loss. Servers, nodes and commands write all their state files
-//! through it.
+//! through this crate.
 //!
-//! The content is written to a temporary file in the same directory, which is then renamed. Files have mode 0600,
-//! because most contain keys or Secret data.
+//! The content is written to a temporary file in the same directory, and that file is then renamed over the target.
+//! Files have mode 0600, because most contain keys or Secret data.
 
 #![forbid(unsafe_code)]
 
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 pub use servers::{KnownServers, ServersFile};
 
-/// Suffix of the temporary file. One may be left behind after a power loss.
+/// Suffix of the temporary file. A temporary file may be left behind after a power loss.
 pub const TEMP_SUFFIX: &str = ".new";
 
 /// Atomically replaces a file. The content is durable when this returns.

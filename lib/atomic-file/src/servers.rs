@@ -13,7 +13,8 @@ const MAX_MEMBERS: usize = 64;
 pub struct KnownServers {
     /// The voters, as last reported by a server with quorum.
     pub members: Vec<String>,
-    /// Configured addresses that are not known to be a member's: load balancers, forwarded ports, DNS names.
+    /// Configured addresses that are not known to belong to a member, such as load balancers, forwarded ports and DNS
+    /// names.
     pub others: Vec<String>,
 }
 
@@ -27,8 +28,11 @@ impl KnownServers {
         }
     }
 
-    /// Returns the addresses in order of preference: [`others`](Self::others), which may be the only reachable ones, then
-    /// the members, then the remaining `configured` addresses. Those are usually removed servers, and are a last resort.
+    /// Returns the addresses in order of preference:
+    ///
+    /// 1. [`others`](Self::others), because they may be the only addresses that the client can reach.
+    /// 2. The members.
+    /// 3. The remaining `configured` addresses, as a last resort, because they usually belong to removed servers.
     #[must_use]
     pub fn candidates(&self, configured: &[String]) -> Vec<String> {
         let mut all = Vec::new();
@@ -40,8 +44,8 @@ impl KnownServers {
         all
     }
 
-    /// Returns the address to try first. Members are preferred in the configured order, which operators use to spread
-    /// load.
+    /// Returns the address to try first. Among the members, the one that comes first in `configured` is preferred, so
+    /// that operators can spread load by varying the order between clients.
     #[must_use]
     pub fn first<'a>(&'a self, configured: &'a [String]) -> Option<&'a String> {
         let member = configured.iter().find(|it| self.members.contains(it));
@@ -49,8 +53,8 @@ impl KnownServers {
         known.or(configured.first())
     }
 
-    /// Replaces the members with a list received from `source`, and returns whether anything changed. A list without a
-    /// valid address is ignored.
+    /// Replaces the members with a list received from `source`, and returns whether anything changed. A list that
+    /// contains no valid address is ignored.
     pub fn replace_members(&mut self, members: &[String], source: &str) -> bool {
         let mut next = KnownServers::configured(&self.others);
         if !next.others.iter().any(|it| it == source) {
@@ -64,7 +68,8 @@ impl KnownServers {
         changed
     }
 
-    /// Adds the members of a list that may be incomplete, and returns whether anything changed.
+    /// Adds `members` without removing any known member, for a list that may be incomplete. Returns whether anything
+    /// changed.
     pub fn add_members(&mut self, members: &[String]) -> bool {
         let before = self.members.len();
         for address in members.iter().filter(|it| is_address(it)) {
@@ -87,10 +92,10 @@ fn is_address(text: &str) -> bool {
         || parts.is_some_and(|(host, port)| is_name(host) && port.parse::<u16>().is_ok())
 }
 
-/// A file of [`KnownServers`]: one `configured`, `member` or `other` line for each address.
+/// A file that stores [`KnownServers`], with one `configured`, `member` or `other` line for each address.
 ///
-/// The file applies only to the configured addresses that it was written for. A client that is pointed at another cluster
-/// must not keep using the previous one.
+/// The file is valid only for the set of configured addresses that it was written for. A client that is reconfigured
+/// for another cluster therefore does not keep using the servers of the previous cluster.
 #[derive(Clone, Debug)]
 pub struct ServersFile {
     path: PathBuf,
@@ -106,8 +111,9 @@ impl ServersFile {
         }
     }
 
-    /// Returns the file for `program` and these addresses in `$STATE_DIRECTORY` (systemd), `$XDG_STATE_HOME/trireme`,
-    /// `~/.local/state/trireme` or `/var/lib/trireme`, whichever is defined first.
+    /// Returns the default file path for `program` and the `configured` addresses. The directory is the first of these
+    /// that is defined: `$STATE_DIRECTORY` (systemd), `$XDG_STATE_HOME/trireme`, `~/.local/state/trireme`,
+    /// `/var/lib/trireme`.
     #[must_use]
     pub fn default_path(program: &str, configured: &[String]) -> PathBuf {
         let variable = |name| {
@@ -118,7 +124,7 @@ impl ServersFile {
             .or_else(|| Some(variable("XDG_STATE_HOME")?.join("trireme")))
             .or_else(|| Some(variable("HOME")?.join(".local/state/trireme")))
             .unwrap_or_else(|| "/var/lib/trireme".into());
-        // FNV-1a: unlike the standard library's hasher, it is the same in every release.
+        // Use FNV-1a, because the output of the standard library's hasher can change between Rust releases.
         let key = sorted(configured).join(",");
         let hash = key.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -164,8 +170,8 @@ impl ServersFile {
     /// Replaces the file, and creates its directory if needed.
     ///
     /// # Errors
-    /// Fails if the file cannot be written, or if the existing file has another format. The latter keeps a mistyped
-    /// path from overwriting an unrelated file.
+    /// Fails if the file cannot be written, or if the existing file has another format. The format check keeps a
+    /// mistyped path from overwriting an unrelated file.
     pub fn save(&self, known: &KnownServers) -> io::Result<()> {
         self.load()?;
         if let Some(directory) = self.path.parent() {

@@ -12,7 +12,7 @@ const MAX_NODES: usize = 100_000;
 /// compiling many expressions is linear in their total length. Only nested `optMap` calls come near the limit.
 const BASE_NODES: usize = 1_000;
 const NODES_PER_BYTE: usize = 8;
-/// Number of bytes in names and constants that count as one additional node.
+/// Long names and constants count toward the node limit: every this many bytes of text count as one additional node.
 const TEXT_BYTES_PER_NODE: usize = 64;
 
 pub const TOO_DEEP: &str = "max recursion depth exceeded: the limit is 100 levels";

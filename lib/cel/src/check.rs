@@ -159,8 +159,8 @@ impl Checker {
             }
             (None, Node::Comprehension(fold)) => self.check_comprehension(fold),
         };
-        // Resolving a type counts its size against the step limit. This must happen before the type is compared or
-        // printed.
+        // Resolving a type charges the type's size against the step limit of type inference. Resolve the type here, so
+        // that an oversized type is rejected before it is compared or printed.
         self.substitutions.resolve(&found, false);
         if self.substitutions.is_exhausted() {
             return Type::Error;
@@ -169,8 +169,8 @@ impl Checker {
         found
     }
 
-    /// Returns the type of a simple or qualified identifier, and replaces a qualified one with a single identifier
-    /// node.
+    /// Returns the type of a simple or qualified identifier. A qualified identifier such as `a.b` is parsed as field
+    /// selections, so this method replaces those nodes with a single identifier node.
     fn check_identifier(&mut self, of: &mut Expression) -> Option<Type> {
         let name = of.qualified()?;
         let variable = self.names.iter().rev().find(|(known, _)| *known == name);
@@ -186,8 +186,8 @@ impl Checker {
         )))
     }
 
-    /// Checks a message literal. Message literals are only allowed if the root of their type name is declared as a
-    /// type.
+    /// Checks a message literal. A message literal is allowed only if the first segment of its type name, the part
+    /// before the first dot, is declared as a type.
     fn message(
         &mut self,
         offset: usize,
@@ -241,8 +241,8 @@ impl Checker {
         }
     }
 
-    /// Returns the element type that an item of a literal contributes, unwrapping the optional if the item is marked
-    /// with `?`.
+    /// Returns the type that an item adds to a list or map literal. For an item that is marked with `?`, this is the
+    /// type inside the optional.
     fn unwrap_optional_item(&mut self, offset: usize, found: Type, is_optional: bool) -> Type {
         if !is_optional {
             return found;
@@ -257,7 +257,7 @@ impl Checker {
         }
     }
 
-    /// Returns the common type of the previous items of a literal and the next item.
+    /// Returns the common type of a literal's previous items (`all`) and its next item (`found`).
     fn join(&mut self, offset: usize, all: Option<Type>, found: Type) -> Type {
         let Some(all) = all else {
             return found;

@@ -1,5 +1,5 @@
-//! CEL lists and maps. They either wrap input JSON, which is converted lazily, or contain values that an expression
-//! constructed.
+//! CEL lists and maps. A list or map either wraps input JSON, which is converted lazily, or contains values that were
+//! constructed by an expression.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -30,7 +30,8 @@ pub enum Map<'a> {
     Owned(Rc<Entries<'a>>),
 }
 
-/// Key-value pairs of a map, indexed by the normalized key that defines key equality.
+/// The key-value pairs of a map. They are indexed by the normalized form of the key, so that keys that are equal in CEL
+/// refer to the same entry.
 pub type Entries<'a> = BTreeMap<Key<'a>, (Value<'a>, Value<'a>)>;
 
 impl<'a> List<'a> {
@@ -109,7 +110,8 @@ impl<'a> List<'a> {
         Ok(None)
     }
 
-    /// Returns the identity of an item in a list of type `set` or `map`, in which order does not matter.
+    /// Returns the values that identify an item in an unordered list: the item itself for list type `set`, or the
+    /// item's key fields for list type `map`.
     fn identity(
         merge: &ListSemantics,
         item: &Value<'a>,

@@ -31,7 +31,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Returns the string if the value is one.
+    /// Returns the text of a string value, or `None` for any other value.
     pub fn as_text(&self) -> Option<&str> {
         match self {
             Value::String(text) => Some(&**text),
@@ -39,7 +39,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Returns the strings in a string, a list of strings or null (no strings). Returns `None` for any other value.
+    /// Converts the value to a vector of strings: one element for a string, all elements for a list of strings, and no
+    /// elements for null. Returns `None` for any other value.
     pub fn to_strings(&self) -> Option<Vec<String>> {
         match self {
             Value::Null => Some(Vec::new()),

@@ -1,6 +1,7 @@
 //! Static cost estimation: the worst-case cost of an expression, given the size limits in the schema.
 //!
-//! CRDs are rejected based on this estimate, so it must equal the one that Kubernetes computes.
+//! A CRD is rejected if the estimated cost of its rules is too high, so the estimate must equal the estimate that
+//! Kubernetes computes.
 
 mod call;
 mod size;
@@ -110,7 +111,8 @@ impl CostEstimator<'_> {
                 of: within, name, ..
             } => {
                 let cost = self.cost(within);
-                // Kubernetes does not follow a map key to the schema of the values, so their size is unknown.
+                // When a field selection reads a map entry, Kubernetes does not look up the schema of the map's values,
+                // so the size of the selected value is unknown.
                 let within_shape = self.node(within).shape.as_deref();
                 let field = within_shape.and_then(|shape| shape.field(name));
                 let shape = field.map(|field| field.shape.clone());
@@ -220,7 +222,7 @@ impl CostEstimator<'_> {
             match &shape.kind {
                 ShapeKind::List(items, _) => values = Some(items.clone()),
                 ShapeKind::Map(inner) => {
-                    // Kubernetes has no length limit for map keys and treats them as empty.
+                    // Kubernetes has no length limit for map keys, and its cost estimate treats them as empty strings.
                     let key = Shape {
                         max_elements: 0,
                         ..Shape::of(ShapeKind::String)

@@ -10,8 +10,8 @@ use super::meter::{EvalError, Meter};
 use super::runtime_cost;
 use super::value::{CelString, EvalResult, Key, Value};
 
-/// State of one evaluation, with the variables in scope (innermost last). A comprehension's accumulator can contain an
-/// error, which a later iteration may override.
+/// The state of one evaluation, with the variables in scope (innermost last). Variables hold results instead of plain
+/// values, because a comprehension's accumulator can contain an error that a later iteration overrides.
 pub struct Evaluation<'a, 'm> {
     names: Vec<(&'a str, EvalResult<'a>)>,
     meter: &'m Meter,
@@ -125,7 +125,8 @@ impl<'a, 'm> Evaluation<'a, 'm> {
         Ok(result)
     }
 
-    /// Takes the accumulator of the innermost comprehension. The result of the current step replaces it.
+    /// Moves the value out of the innermost comprehension's accumulator variable. The result of the current loop step
+    /// is later stored in that variable.
     fn take_accumulator(&mut self) -> EvalResult<'a> {
         self.meter.charge(1)?;
         match self

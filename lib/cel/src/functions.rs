@@ -219,7 +219,7 @@ static ORDERED: [Type; 8] = [
     Type::Bytes,
 ];
 
-/// Number of type parameters that a signature can have: one per letter.
+/// Maximum number of type parameters in a signature: one for each letter from A to Z.
 pub const MAX_TYPE_PARAMS: u32 = 26;
 /// Type parameter IDs of the letters `C` and `S`.
 const ORDERED_PARAM: u32 = 2;

@@ -1,18 +1,20 @@
 //! The Common Expression Language (CEL) with the Kubernetes extension libraries. It evaluates CRD validation rules,
 //! admission policies, webhook match conditions, OIDC claim mappings and DRA device selectors.
 //!
-//! Inputs: the source of an expression and the [`Shape`] (schema) of its data, then the values of its variables.
-//! Outputs: a [`Program`] or a [`CompileError`], then a [`Value`] or an [`EvalError`] for each evaluation.
+//! Compilation takes the source of an expression and the [`Shape`] (schema) of its data, and returns a [`Program`] or a
+//! [`CompileError`]. Each evaluation takes the values of the variables, and returns a [`Value`] or an [`EvalError`].
 //!
 //! Compilation tokenizes the source (`token`), parses it (`parse`), expands macros into comprehensions (`macros`),
 //! checks types (`check`) and estimates the worst-case cost (`estimate`). `evaluate` runs the syntax tree and charges
-//! `runtime_cost` to a [`Meter`]. `functions` declares all functions, and `library` implements them.
+//! the costs defined in `runtime_cost` to a [`Meter`]. `functions` declares all functions, and `library` implements
+//! them.
 //!
-//! Invariants: an evaluation stops when it exceeds the budget of its [`Meter`]. Estimated and runtime costs are those
-//! of Kubernetes, so a CRD is accepted here exactly if Kubernetes accepts it. The crate does no I/O and reads no clock;
-//! the caller supplies authorization decisions through [`CelAuthorizer`].
+//! Invariants: an evaluation stops when it exceeds the budget of its [`Meter`]. Estimated and runtime costs are the
+//! same as in Kubernetes, so a CRD is accepted here if and only if Kubernetes accepts it. The crate does no I/O and
+//! reads no clock; the caller supplies authorization decisions through [`CelAuthorizer`].
 //!
-//! Non-goals: protobuf message types, and the variables and cost limits of each feature, which `trireme-model` defines.
+//! Non-goals: this crate does not support protobuf message types. It also does not define the variables and cost limits
+//! of each Kubernetes feature; `trireme-model` defines those.
 
 #![forbid(unsafe_code)]
 
@@ -142,7 +144,8 @@ impl Program {
         self.evaluate_with(bindings.collect(), meter)
     }
 
-    /// Evaluates the program with variables that may be errors. Such an error only surfaces if the variable is read.
+    /// Evaluates the program. Each variable is bound to either a value or an error. A variable's error affects the
+    /// result only if the expression reads that variable.
     pub fn evaluate_with<'a>(
         &'a self,
         variables: Vec<(&'a str, EvalResult<'a>)>,

@@ -290,8 +290,8 @@ fn bind(
     builder.build(offset, Node::Comprehension(Box::new(fold)))
 }
 
-/// Expands `cel.bind(name, value, body)`. The identifier `cel` stays in the tree, so the macro is only available where
-/// that variable is declared.
+/// Expands `cel.bind(name, value, body)`. The identifier `cel` stays in the syntax tree, so the expansion passes type
+/// checking only where a variable named `cel` is declared.
 fn expand_bind(
     builder: &mut AstBuilder,
     offset: usize,

@@ -21,8 +21,8 @@ impl EvalError {
 const MAX_WORK_STEPS: u64 = 10_000_000;
 /// Number of string bytes that count as one work step.
 pub const BYTES_PER_STEP: usize = 64;
-/// Maximum bytes that functions may allocate in one evaluation. Kubernetes charges for the inputs of a function, so a
-/// cheap `replace` could otherwise exhaust memory.
+/// Maximum number of bytes that functions may allocate in one evaluation. Kubernetes computes the cost of a function
+/// from its inputs, not its output, so without this limit a low-cost `replace` call could exhaust memory.
 const MAX_ALLOCATED_BYTES: usize = 64 * 1024 * 1024;
 /// Approximate size of a list item in bytes.
 const ITEM_SIZE: usize = 64;

@@ -169,7 +169,8 @@ impl Parser {
         operator_offsets: &[usize],
     ) -> Parsed {
         if operator_offsets.is_empty() {
-            // There is one more term than operators, so exactly one term remains.
+            // There is always one more term than there are operators, so with no operators left, exactly one term
+            // remains.
             return Ok(terms.swap_remove(0));
         }
         let middle = operator_offsets.len() / 2;
@@ -223,7 +224,8 @@ impl Parser {
             while self.take(symbol).is_some() {
                 odd = !odd;
             }
-            // The sign is part of a numeric literal, because `i64::MIN` has no positive counterpart.
+            // Parse the minus sign as part of the numeric literal. Negating a positive literal would not work for
+            // `i64::MIN`, whose absolute value does not fit in an `i64`.
             if symbol == "-"
                 && odd
                 && matches!(self.peek(), TokenKind::Int(_) | TokenKind::Double(_))

@@ -14,7 +14,7 @@ pub const REGEX_COST: f64 = 0.25;
 pub const LIST_CREATE_COST: u64 = 10;
 pub const MAP_CREATE_COST: u64 = 30;
 pub const OBJECT_CREATE_COST: u64 = 40;
-/// Cost of an authorization check. The cost limit allows at most two in one expression.
+/// Cost of an authorization check. The cost limit allows at most two checks in one expression.
 const AUTHZ_CHECK_COST: u64 = 350_000;
 
 fn factor(size: u64, each: f64) -> u64 {

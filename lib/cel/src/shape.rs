@@ -5,8 +5,8 @@ use std::sync::{Arc, LazyLock};
 
 use super::types::Type;
 
-/// Maximum request size in bytes that size estimates assume. It determines whether a rule is accepted, so it is the
-/// Kubernetes value, not this server's own limit.
+/// The maximum request size in bytes, as assumed by size estimates. The estimates determine whether a rule is accepted,
+/// so this is the Kubernetes value and not this server's own request limit.
 pub const MAX_REQUEST_BYTES: u64 = 3 * 1024 * 1024;
 
 /// The `x-kubernetes-list-type` of a list, which determines how lists are compared and concatenated.
@@ -122,7 +122,8 @@ impl Shape {
         }
     }
 
-    /// Returns the schema of the values if this is a map of a DRA device's attributes or capacities in one domain.
+    /// If this schema describes the map of a DRA device's attributes or capacities within one domain, returns the
+    /// schema of the map's values.
     pub fn domain_value_shape(&self) -> Option<&Arc<Shape>> {
         match &self.kind {
             ShapeKind::Map(values)
@@ -137,7 +138,7 @@ impl Shape {
     /// Looks up a field by its CEL name.
     pub fn field(&self, name: &str) -> Option<&Field> {
         match &self.kind {
-            // After a dot, a reserved word may be used without escaping.
+            // After a dot, a reserved word may be used as a field name without escaping.
             ShapeKind::Object(fields) if RESERVED.contains(&name) => {
                 fields.get(name).or_else(|| fields.get(&escape(name)?))
             }

@@ -12,8 +12,8 @@ use super::shape::Shape;
 pub enum Type {
     /// The dynamic type: every operation is allowed and checked at run time.
     Dyn,
-    /// The type of an expression that failed to check. It is assignable everywhere, so that each error is reported
-    /// once.
+    /// The type of an expression that failed type checking. It is assignable to every type, so that one error does not
+    /// cause follow-up errors.
     Error,
     Null,
     Bool,
@@ -220,9 +220,9 @@ impl fmt::Display for Type {
     }
 }
 
-/// Step budget of type inference: a base for every expression, plus an amount for each of its nodes. The budget is
-/// needed because each `.map(x, {x: x})` doubles the size of a type. Ordinary expressions take a few dozen steps per
-/// node.
+/// The step budget of type inference is `BASE_STEPS` plus `STEPS_PER_NODE` for each node of the expression. The budget
+/// is needed because types can grow exponentially: each `.map(x, {x: x})` doubles the size of a type. Ordinary
+/// expressions take a few dozen steps per node.
 const BASE_STEPS: usize = 10_000;
 const STEPS_PER_NODE: usize = 200;
 
@@ -349,8 +349,8 @@ impl Substitutions {
         }
     }
 
-    /// Tries to bind a type parameter to `candidate` and returns whether that succeeded. Returns `None` if the type
-    /// would contain itself.
+    /// Tries to bind a type parameter to `candidate` and returns whether the binding succeeded. Returns `None` if the
+    /// parameter is unbound and is nested inside `candidate`, because the binding would create an infinite type.
     fn try_bind(&mut self, number: u32, candidate: &Type, depth: usize) -> Option<bool> {
         if *candidate == Type::Param(number) {
             return Some(true);

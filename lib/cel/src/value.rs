@@ -103,8 +103,8 @@ impl<'a> Value<'a> {
         Value::Optional(Some(Rc::new(value)))
     }
 
-    /// Converts JSON according to its schema. A mismatch is an error, because rules are only evaluated on objects that
-    /// passed schema validation.
+    /// Converts JSON according to its schema. JSON that does not match the schema is unexpected and returns an error,
+    /// because rules are only evaluated on objects that passed schema validation.
     pub fn from_json(json: &'a Json, shape: &'a Shape) -> EvalResult<'a> {
         let mismatch = |expected: &str| {
             Err(EvalError::Error(format!(
@@ -192,8 +192,8 @@ impl<'a> Value<'a> {
         self.to_json_within(&Meter::new(0))
     }
 
-    /// Converts the value to JSON within the allocation limit. Lists can share their items, so a cheap value can be
-    /// exponentially large as JSON.
+    /// Converts the value to JSON within the allocation limit. The limit is needed because a nested list can refer to
+    /// the same item many times, so a value that was cheap to build can be exponentially large as JSON.
     fn to_json_within(&self, meter: &Meter) -> Result<Json, EvalError> {
         meter.allocate_items(1)?;
         match self {

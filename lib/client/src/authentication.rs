@@ -25,7 +25,7 @@ impl Client {
     }
 }
 
-/// A client's credentials. It is empty for a client that authenticates with TLS alone.
+/// A client's credentials. The cell is empty for a client that authenticates with TLS alone.
 #[derive(Clone, Default)]
 pub(crate) struct Authentication(Arc<OnceLock<Arc<Credentials>>>);
 
@@ -33,7 +33,8 @@ pub(crate) struct Authentication(Arc<OnceLock<Arc<Credentials>>>);
 pub(crate) struct Headers(Option<Arc<HeaderMap>>);
 
 impl Authentication {
-    /// Returns the headers for a call. This may run an interactive exec plugin, so it must precede the call's deadline.
+    /// Returns the headers for a call. This method may run an interactive exec plugin that waits for the user, so call
+    /// it before starting the call's timeout.
     pub(crate) async fn headers(&self) -> Result<Headers, Error> {
         let Some(credentials) = self.0.get() else {
             return Ok(Headers(None));
@@ -44,7 +45,7 @@ impl Authentication {
         }
     }
 
-    /// Returns `error`, after discarding the cached credentials if the server has rejected them.
+    /// Discards the cached credentials if `error` is a 401 response. Returns `error` unchanged.
     pub(crate) fn observe(&self, error: Error) -> Error {
         if let Some(credentials) = self.0.get()
             && error.status().is_some_and(|status| status.code == 401)

@@ -10,12 +10,13 @@ use crate::error::Error;
 use crate::v1;
 
 impl Client {
-    /// Binds each pod to its node, provided that the pod has the binding's UID (an empty UID matches any). Returns one
-    /// entry per binding, in order: `None` on success, or the status that rejected it.
+    /// Binds each pod to its node, provided that the pod's UID matches the UID in the binding (an empty UID matches any
+    /// pod). Returns one entry per binding, in order: `None` on success, or the status with which the binding was
+    /// rejected.
     ///
     /// # Errors
-    /// If the outcome of all bindings is unknown. [`Error::is_unknown_call`] means that the server only supports single
-    /// bindings.
+    /// Fails if the call as a whole fails, in which case the outcome of every binding is unknown.
+    /// [`Error::is_unknown_call`] means that the server only supports single bindings.
     pub fn bind_all(
         &self,
         bindings: Vec<v1::Binding>,

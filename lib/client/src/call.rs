@@ -25,16 +25,17 @@ pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(15);
 /// Timeout of one read attempt, after which the next server is tried.
 const READ_ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Initial backoff between rounds over all servers, about a local round trip. It doubles up to `MAX_BACKOFF`, about the
-/// duration of an election.
+/// Initial backoff after a call has tried every server once, about one local round trip. The backoff doubles up to
+/// `MAX_BACKOFF`, which is about the duration of an election.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_BACKOFF: Duration = Duration::from_millis(400);
 
-/// How long a call still waits for a server without quorum after another server has reported quorum. After an election the
-/// servers recover within moments of each other.
+/// How long a call keeps waiting for a server without quorum after another server has reported quorum. The wait is
+/// worthwhile because, after an election, all servers recover within moments of each other.
 const ABANDON_GRACE: Duration = Duration::from_secs(1);
 
-/// Maximum number of attempts per call. The deadline expires first unless servers reject requests instantly.
+/// Maximum number of attempts per call. A call reaches its deadline before this limit, unless the servers reject its
+/// requests instantly.
 const MAX_ATTEMPTS: u32 = 100;
 
 /// Whether a request can be resent when it may already have been executed.
@@ -49,7 +50,7 @@ pub(crate) enum Repeat {
 /// The servers of a cluster, each with a lazily established connection.
 pub(crate) struct Servers {
     pub(crate) pool: Arc<Pool>,
-    /// `None` if only the configured addresses are used.
+    /// Settings for tracking the cluster's members, or `None` if only the configured addresses are used.
     tracking: Option<Tracking>,
     tracker: OnceLock<JoinHandle<()>>,
     deadline: Duration,
@@ -59,7 +60,8 @@ pub(crate) struct Servers {
 /// The action to take after a failed attempt.
 enum RetryDecision {
     Return(Error),
-    /// Retry, on another server if `failover` is set, and after `pause` if the server specified one.
+    /// Retry the request. If `failover` is set, retry on another server. `pause` is the delay that the server asked
+    /// for, if any.
     Retry {
         failover: bool,
         pause: Option<Duration>,
@@ -76,7 +78,7 @@ impl Drop for Servers {
 }
 
 impl Servers {
-    /// Returns servers without member tracking.
+    /// Creates a `Servers` that uses only `addresses` and does not track the cluster's members.
     pub(crate) fn new(
         addresses: Vec<String>,
         tls: Arc<rustls::ClientConfig>,
@@ -124,7 +126,8 @@ impl Servers {
         Ok(calling.await?.0)
     }
 
-    /// Like [`Servers::call`], for requests about the server that receives them: discovered members are not used.
+    /// Like [`Servers::call`], but uses only the configured addresses and never a discovered member. Use it for
+    /// requests that concern the particular server that receives them.
     pub(crate) async fn call_configured<T, F, Answer>(
         &self,
         operation: &str,
@@ -254,8 +257,8 @@ impl Servers {
         if let Some(api_status) = status_of(status) {
             let pause = api_status.retry_after_seconds().map(Duration::from_secs);
             return match api_status.code {
-                // Servers only return 503 if they have not proposed the write, because they have no leader or are
-                // shutting down. Another server may know the leader.
+                // A server returns 503 only if it has not proposed the write to Raft, because it has no leader or is
+                // shutting down. Retrying is therefore safe, and another server may know the leader.
                 503 => RetryDecision::Retry {
                     failover: true,
                     pause: None,
@@ -276,7 +279,7 @@ impl Servers {
             cause: cause(status),
         };
         let not_sent = status.source().is_some_and(was_not_sent)
-            // tonic's message for a channel whose connection task exited before the request was sent.
+            // tonic returns this message if the channel's connection task exited before the request was sent.
             || (status.code() == Code::Unknown && status.message().starts_with("Service was not ready"));
         let transport = status.source().is_some()
             || matches!(

@@ -177,7 +177,8 @@ impl Client {
         Client::tracking(config, Default::default(), Default::default())
     }
 
-    /// Returns the configured addresses. [`Client::known_servers`] returns the current ones.
+    /// Returns the configured addresses. For the current addresses, which include discovered members, use
+    /// [`Client::known_servers`].
     pub fn servers(&self) -> &[String] {
         &self.servers.pool.configured
     }
@@ -286,7 +287,8 @@ impl Client {
             field_selector: options.field_selector.clone(),
             limit: LIST_PAGE_SIZE,
             r#continue: page.to_string(),
-            // A continued list stays at the revision in its continue token.
+            // Send the resource version only for the first page. Later pages are read at the revision in the continue
+            // token.
             resource_version: if page.is_empty() {
                 options.resource_version.clone()
             } else {
@@ -493,7 +495,8 @@ impl Client {
             } else {
                 options.field_manager.clone()
             };
-            // With a `resourceVersion` in the object, a retry would conflict with the first attempt.
+            // If the object has a `resourceVersion` and the first attempt succeeded, a retry would fail with a
+            // conflict, so the request is not safe to repeat.
             let repeat = if meta::resource_version(object).is_empty() {
                 Repeat::Safe
             } else {
@@ -579,8 +582,8 @@ impl Client {
         })
     }
 
-    /// Watches a kind. The stream ends when its server fails or the client moves to another server; see
-    /// [`Informer`](crate::Informer) for one that resumes.
+    /// Watches a kind. The stream ends when its server fails or the client moves to another server. For a watch that
+    /// resumes automatically, use an [`Informer`](crate::Informer).
     pub fn watch<'a>(
         &'a self,
         kind: &'a Kind,

@@ -8,8 +8,8 @@ use jiff::{SignedDuration, Timestamp};
 /// Returns the system time, but never goes backwards. If the system clock is set back, this clock keeps advancing from
 /// its last value until the system clock catches up.
 ///
-/// Otherwise a probe that is due in ten seconds could wait for an hour, and an unresponsive node could appear to have
-/// just sent a heartbeat.
+/// With the plain system clock, setting the time back by an hour would delay a probe that is due in ten seconds by that
+/// hour, and an unresponsive node could appear to have just sent a heartbeat.
 pub fn now() -> Timestamp {
     static LAST: Mutex<Option<(Instant, Timestamp)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);

@@ -19,15 +19,16 @@ use crate::v1::cluster_client::ClusterClient;
 /// Deadline for joining. The cluster may still be electing its first leader.
 const JOIN_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Maximum message size. These messages only contain certificates, keys and addresses.
+/// Maximum gRPC message size for cluster administration calls. Their messages contain only certificates, keys and
+/// addresses.
 const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
 fn cluster(channel: Channel) -> ClusterClient<Channel> {
     ClusterClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Joins a cluster: exchanges a CSR for a certificate. Only trusts servers whose CA matches the hash in `token`, and
-/// fills in the request's token field.
+/// Joins a cluster by exchanging a CSR for a certificate. This function trusts only servers whose CA matches the hash
+/// in `token`, and it sets the token field of `request` itself.
 ///
 /// # Errors
 /// Returns [`Error::Request`] as soon as every server has presented another cluster's CA, because retrying cannot help.
@@ -65,7 +66,7 @@ pub fn join<'a>(
     })
 }
 
-/// Renews a node's certificate and returns the new one. `tls` needs no client certificate.
+/// Renews a node's certificate and returns the new certificate. `tls` does not need to contain a client certificate.
 pub fn renew<'a>(
     servers: Vec<String>,
     tls: rustls::ClientConfig,
@@ -88,7 +89,8 @@ pub fn renew<'a>(
     })
 }
 
-/// Returns the CA bundle that a server trusts, with its signing CA first. `tls` needs no client certificate.
+/// Returns the CA bundle that a server trusts. The first certificate is the CA that the server signs with. `tls` does
+/// not need to contain a client certificate.
 pub fn ca_bundle<'a>(
     servers: Vec<String>,
     tls: rustls::ClientConfig,
@@ -157,7 +159,7 @@ impl Client {
             let message = v1::AddServerRequest {
                 server: Some(server),
             };
-            // Adding an existing member is a no-op.
+            // Retrying is safe, because adding an existing member is a no-op.
             let reply = self
                 .servers
                 .call("add server", Repeat::Safe, |channel, timeout| {
@@ -215,7 +217,7 @@ impl Client {
     /// Rotates the encryption key for Secrets.
     pub fn rotate_secrets(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            // If a retry rotates twice, the extra key is harmless, so the request can be retried.
+            // A retry may rotate the key a second time. The extra key is harmless, so the request is safe to retry.
             self.servers
                 .call("rotate secrets", Repeat::Safe, |channel, timeout| {
                     let request = with_timeout(v1::RotateSecretsRequest {}, timeout);

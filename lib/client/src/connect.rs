@@ -28,8 +28,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 stream window, large enough that a page of objects does not wait for window updates. It also limits the data
 /// buffered for a watch that the caller does not read.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-/// HTTP/2 connection window. Unread data counts against it, so it covers the windows of all 1,000 streams that a server
-/// allows. Unread watches then cannot block other calls.
+/// HTTP/2 connection window. Unread data on any stream counts against this window, so it is large enough for the stream
+/// windows of all 1,000 streams that a server allows. Watches that the caller does not read therefore cannot block
+/// other calls.
 const CONNECTION_WINDOW_BYTES: u32 = 1024 * STREAM_WINDOW_BYTES;
 
 /// A transport stream to a server, below TLS.
@@ -139,7 +140,8 @@ pub(crate) fn channel(
     tls: Arc<rustls::ClientConfig>,
     dialer: Dialer,
 ) -> Result<Channel, tonic::transport::Error> {
-    // The connector handles TLS, so only the request's scheme is `https`.
+    // The connector performs the TLS handshake itself, so give tonic an `http` endpoint. Use `https` only in the
+    // origin, which sets the scheme of each request.
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let origin = format!("https://{address}").parse().ok();
     let endpoint = match origin {

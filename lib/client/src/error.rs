@@ -43,7 +43,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the Kubernetes `Status` if the API server rejected the request with one.
+    /// Returns the Kubernetes `Status` if the API server rejected the request with a `Status`.
     pub fn status(&self) -> Option<&Status> {
         match self {
             Error::Status(status) => Some(status),
@@ -80,7 +80,7 @@ impl Error {
         self.has_code(403)
     }
 
-    /// Returns true if the requested revision or continue token has expired. List again.
+    /// Returns true if the requested revision or continue token has expired. The caller must then list again.
     pub fn is_gone(&self) -> bool {
         self.has_code(410)
     }

@@ -1,7 +1,8 @@
 //! Event recorder with deduplication and rate limiting, like client-go's `EventCorrelator`.
 //!
-//! A repeated event increments the count of the first one. Each object may cause a burst of events, and then one every
-//! five minutes. Events are best-effort: recording never blocks, and events are dropped if the queue is full.
+//! A repeated event increments the count of the existing Event object. For each object, a burst of events is allowed,
+//! and after that one event every five minutes. Events are best-effort: recording never blocks, and events are dropped
+//! if the queue is full.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,14 +21,15 @@ const MAX_CACHE_ENTRIES: usize = 4096;
 /// `REFILL_INTERVAL_SECONDS`.
 const BURST: u32 = 25;
 const REFILL_INTERVAL_SECONDS: i64 = 300;
-/// Maximum length of the object's name within the event's name, which is limited to 253 characters.
+/// Maximum number of characters of the object's name that go into the event's name. The whole event name is limited to
+/// 253 characters.
 const MAX_NAME_LENGTH: usize = 230;
 
 /// An event about one object.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// The object, in the format of a core/v1 Event's `involvedObject`: with `name`, `uid` and, if it has one,
-    /// `namespace`.
+    /// The object that the event is about, in the format of a core/v1 Event's `involvedObject`. It must have `name` and
+    /// `uid`, and also `namespace` if the object is namespaced.
     pub regarding: Value,
     pub warning: bool,
     /// Machine-readable reason, in UpperCamelCase.

@@ -15,8 +15,9 @@ use crate::client::{Client, ListOptions};
 use crate::error::Error;
 use crate::watch::{WatchEvent, WatchOptions};
 
-/// Capacity of the change channel. When it is full, the watch is not read; if the server then closes the watch, it is
-/// resumed. A slow consumer therefore costs time, not memory.
+/// Capacity of the change channel. While the channel is full, the informer stops reading the watch. If the server
+/// closes the watch in the meantime, the informer resumes it later. A slow consumer therefore causes delay, but no
+/// memory growth.
 const CHANNEL_CAPACITY: usize = 1024;
 
 /// Backoff between list or watch attempts. It resets after a watch has delivered an event.
@@ -35,17 +36,17 @@ pub struct InformerOptions {
 /// A change to the watched objects. The consumer must process changes in order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// The object was added or modified. This is its current state without `managedFields`; writing it back in that
-    /// form leaves the stored `managedFields` unchanged.
+    /// The object was added or modified. The value is the object's current state without `managedFields`. An update
+    /// that writes the object back without `managedFields` leaves the stored `managedFields` unchanged.
     Upsert(Value),
     /// The object was deleted. If the deletion was detected by a relist, only its `apiVersion`, `kind` and `metadata`
     /// (`name`, `namespace`, `uid`) are set.
     Delete(Value),
     /// All changes up to this resource version have been delivered. The first `Progress` marks the end of the initial
-    /// list; later ones come from bookmarks and relists.
+    /// list; later `Progress` items come from bookmarks and relists.
     ///
-    /// Changes are delivered in resource version order, including those found by a relist, so each one is preceded by
-    /// all earlier changes.
+    /// All changes, including those found by a relist, are delivered in resource version order. When the consumer
+    /// receives a change, it has therefore already received all earlier changes.
     Progress { resource_version: String },
 }
 
@@ -97,7 +98,7 @@ impl Informer {
         self.position.borrow().synced
     }
 
-    /// Waits for [`Informer::synced`]. The channel must be read meanwhile.
+    /// Waits until [`Informer::synced`] is true. The caller must keep reading the change channel while it waits.
     pub async fn wait_synced(&self) {
         let mut position = self.position.clone();
         // An error means that the task has exited. It will never sync, and the caller sees the channel close.
@@ -235,8 +236,8 @@ impl Reflector {
             })?;
         let mut previous = std::mem::take(&mut self.known);
         let mut items = list.items;
-        // Deliver in resource version order: a consumer that waits for its own write treats any greater version as
-        // proof of having seen it.
+        // Deliver the objects in resource version order. A consumer that waits for its own write assumes that it has
+        // seen that write as soon as it receives any greater version.
         items.sort_by_key(|object| meta::resource_version(object).parse::<u64>().unwrap_or(0));
         let listed: BTreeSet<_> = items.iter().map(key).collect();
         let was_deleted = |(key, _): &(&(String, String), &ObjectVersion)| !listed.contains(*key);

@@ -3,8 +3,9 @@
 //! [`Kubeconfig`] reads one file or merges several. [`Kubeconfig::select`] validates one context and returns its
 //! [`ClusterAccess`]: the server, the TLS settings and the user's [`Credentials`].
 //!
-//! A setting that kubectl honours and this client does not implement is an error that names the field. Only the selected
-//! context is validated, so such settings in other contexts are harmless.
+//! If the kubeconfig has a setting that kubectl supports but this client does not, selecting the context fails with an
+//! error that names the field. Only the selected context is validated, so unsupported settings in other contexts are
+//! harmless.
 //!
 //! ```no_run
 //! # fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -52,8 +53,9 @@ impl Kubeconfig {
         file::load(path)
     }
 
-    /// Merges files as kubectl does for a list in `KUBECONFIG`: missing files are skipped, and the first file that sets
-    /// `current-context` or defines a name wins. Entries are taken whole, never field by field.
+    /// Merges files as kubectl does for a list in `KUBECONFIG`. Missing files are skipped. The first file that sets
+    /// `current-context` wins, and so does the first file that defines a cluster, user or context with a given name.
+    /// Entries with the same name are never merged field by field.
     pub fn merge(paths: &[PathBuf]) -> Result<Kubeconfig, KubeconfigError> {
         let mut merged = Kubeconfig::default();
         for path in paths.iter().filter(|path| !path.as_os_str().is_empty()) {
@@ -134,8 +136,8 @@ fn add_missing<T>(merged: &mut BTreeMap<String, T>, next: BTreeMap<String, T>) {
     }
 }
 
-/// Returns access through the pod's service account, which kubectl uses when it finds no kubeconfig. Returns `None` outside
-/// a pod.
+/// Returns cluster access that uses the pod's service account, as kubectl does when it finds no kubeconfig. Returns
+/// `None` outside a pod.
 pub fn in_cluster() -> Result<Option<ClusterAccess>, KubeconfigError> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     match (

@@ -1,8 +1,8 @@
 //! Member tracking: keeps the server list current, and keeps the client on a server that has quorum.
 //!
-//! The client holds one `trireme.v1.Members` stream, on the connection that its calls use. When the stream breaks or reports
-//! a loss of quorum, the client opens streams to the other addresses and moves to the first server that reports quorum. If
-//! none does, calls and watches stay where they are.
+//! The client holds one `trireme.v1.Members` stream, on the connection that its calls use. When the stream breaks or
+//! reports a loss of quorum, the client opens streams to the other addresses and moves to the first server that reports
+//! quorum. If no server reports quorum, calls and watches stay on their current server.
 
 use std::io;
 use std::net::SocketAddr;
@@ -57,10 +57,11 @@ impl Client {
         })
     }
 
-    /// Creates a client that starts from the addresses in `known` and publishes every change there. Pass a receiver to
-    /// [`persist_servers`] to save them.
+    /// Creates a client that starts with the addresses in `known` and publishes every change of the addresses to
+    /// `known`. To save the addresses, pass a receiver of `known` to [`persist_servers`].
     ///
-    /// On servers before version 0.2.0 it discovers members from the `kubernetes` Endpoints, if it may read them.
+    /// With servers older than version 0.2.0, the client discovers members from the `kubernetes` Endpoints, provided
+    /// that it has permission to read them.
     pub fn with_known_servers(
         config: ClientConfig,
         known: watch::Sender<KnownServers>,
@@ -68,8 +69,8 @@ impl Client {
         Client::with_tracking_started(config, known, None)
     }
 
-    /// Like [`Client::with_known_servers`], but keeps the addresses in a file. The file is ignored if it was written for
-    /// other configured addresses. A file that cannot be read or written is logged, and does not affect calls.
+    /// Like [`Client::with_known_servers`], but keeps the addresses in a file. The file is ignored if it was written
+    /// for other configured addresses. A failure to read or write the file is logged, and does not affect calls.
     pub fn with_state_file(config: ClientConfig, path: PathBuf) -> Result<Client, Error> {
         let file = ServersFile::new(path, &config.servers);
         let saved = file.load().unwrap_or_else(|error| {
@@ -113,14 +114,16 @@ impl Client {
         })
     }
 
-    /// Returns the current addresses and their changes. Starts member tracking if no call has started it yet.
+    /// Returns a receiver that holds the current addresses and is notified when they change. Starts member tracking if
+    /// no call has started it yet.
     pub fn known_servers(&self) -> watch::Receiver<KnownServers> {
         self.servers.start_tracking();
         self.servers.pool.known.subscribe()
     }
 
-    /// Moves later calls and all watches to another server because the current one is too slow. Pending calls continue.
-    /// The client fails over from a server that reports quorum at most once in 30 seconds.
+    /// Moves later calls and all watches to another server. Call this when the current server is too slow. Pending
+    /// calls continue on the current server. While the current server still reports quorum, failovers are limited to
+    /// one every 30 seconds.
     pub fn fail_over(&self) {
         let pool = &self.servers.pool;
         if let Ok(connection) = pool.first(Scope::Cluster) {
@@ -206,7 +209,8 @@ async fn until_quorum(
         let redial = loop {
             match probe.next().await {
                 Report::Quorum(members) => return (probe, members),
-                // Behind a load balancer, a new connection may reach a server that has quorum.
+                // An address that is not a member's may be a load balancer. Reconnect, because a new connection may
+                // reach another server that has quorum.
                 Report::NoQuorum if !is_member => break true,
                 Report::NoQuorum | Report::Unsupported => {}
                 Report::Failed => break false,
@@ -262,7 +266,7 @@ async fn use_server(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
 
 enum Members {
     All(Vec<String>),
-    /// From the `kubernetes` Endpoints, which omit members that are down.
+    /// A member list that was read from the `kubernetes` Endpoints. It omits members that are down.
     Partial(Vec<String>),
 }
 
@@ -325,7 +329,8 @@ impl Probe {
                     Err(Code::Unimplemented) if self.poll_legacy => {
                         return read_endpoints(channel).await;
                     }
-                    // An older server rejects an anonymous call before it checks whether the service exists.
+                    // An older server without the `Members` service can also return `Unauthenticated`, because it
+                    // rejects an anonymous call before it checks whether the service exists.
                     Err(Code::Unimplemented | Code::Unauthenticated) => return Report::Unsupported,
                     Err(_) => return Report::Failed,
                 }

@@ -18,7 +18,8 @@ fn mesh(channel: Channel) -> MeshClient<Channel> {
 }
 
 impl Client {
-    /// Returns the workloads that are connected to all servers, or only to the responding one.
+    /// Returns the mesh workloads that are connected to any server, or, if `only_this_server` is set, those connected
+    /// to the responding server.
     pub fn mesh_status(
         &self,
         only_this_server: bool,

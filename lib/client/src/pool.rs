@@ -23,7 +23,8 @@ pub(crate) struct Connection {
     pub channel: Channel,
     /// True if the server's last report on this connection was that it has no quorum.
     pub lacks_quorum: AtomicBool,
-    /// Set when the server lacks quorum and another server has it: pending calls will not succeed.
+    /// Set when this connection's server lacks quorum while another server has quorum. Pending calls on this connection
+    /// will then not succeed.
     pub abandoned: watch::Sender<bool>,
 }
 
@@ -41,7 +42,8 @@ pub(crate) struct Pool {
     tls: Arc<rustls::ClientConfig>,
     dialer: Dialer,
     pub known: watch::Sender<KnownServers>,
-    /// The connection whose server currently reports quorum. Calls start there.
+    /// The confirmed connection: the connection whose server currently reports quorum. Calls with [`Scope::Cluster`]
+    /// try this connection first.
     pub confirmed: watch::Sender<Option<Arc<Connection>>>,
     state: Mutex<State>,
     names: OnceLock<Box<InternedAddress>>,
@@ -54,7 +56,8 @@ struct State {
     last_suspected_at: Option<Instant>,
 }
 
-/// Append-only list that owns the addresses that [`Pool::preferred`] has returned by reference.
+/// A node of an append-only linked list of addresses. The list keeps each address alive for the life of the pool, so
+/// that [`Pool::preferred`] can return a reference to it.
 struct InternedAddress {
     address: String,
     next: OnceLock<Box<InternedAddress>>,
@@ -127,7 +130,7 @@ impl Pool {
         }
     }
 
-    /// Returns a new connection that calls do not use until it is confirmed.
+    /// Returns a new connection. Calls do not use the connection until it is passed to [`Pool::confirm`].
     pub fn dial(&self, address: &str) -> Result<Arc<Connection>, Error> {
         let channel =
             connect::channel(address, self.tls.clone(), self.dialer.clone()).map_err(|error| {
@@ -174,8 +177,9 @@ impl Pool {
 
     /// Returns the connection to use after an attempt on `failed`.
     ///
-    /// `tried` records the confirmed connection once this call has used it. From then on, the call rotates through all
-    /// addresses without changing the server that other calls use.
+    /// Once this call has tried the confirmed connection (the connection whose server reports quorum), that connection
+    /// is stored in `tried`. From then on, the call rotates through all addresses without changing the server that
+    /// other calls use.
     pub fn next(
         &self,
         scope: Scope,
@@ -226,8 +230,7 @@ impl Pool {
         self.confirmed.send_replace(Some(connection.clone()));
     }
 
-    /// Makes new calls start at the address that follows this connection's address, unless they already start
-    /// elsewhere.
+    /// If new calls currently try this connection's address first, makes them try the next address first instead.
     pub fn leave(&self, connection: &Connection) {
         let next = successor(&self.addresses(Scope::Cluster), &connection.address);
         let mut state = self.state();
@@ -247,7 +250,7 @@ impl Pool {
                 return;
             }
             state.last_suspected_at = Some(Instant::now());
-            // Behind a load balancer, only a new connection reaches another server.
+            // Drop the connection. If the address is a load balancer, only a new connection can reach another server.
             state.connections.remove(&connection.address);
             drop(state);
             self.leave(connection);

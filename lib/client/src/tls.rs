@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use trireme_identity::{AuthorityError, Credential, ReloadableCertificate, TrustStore};
 
-/// Error text for a server that belongs to another cluster than the join token.
+/// Error text for a server that does not belong to the cluster that issued the join token.
 pub(crate) const OTHER_CLUSTER: &str = "the server does not present the CA that the join token names: \
      wrong server, or a token of another cluster";
 
@@ -69,10 +69,11 @@ fn config(
     Ok(config)
 }
 
-/// Returns a configuration that only trusts the CA whose DER certificate has this SHA-256 hash. It is used for joining,
-/// when only the hash in the token is known. Servers must include the CA certificate in their chain.
+/// Returns a configuration that only trusts the CA whose DER certificate has this SHA-256 hash. The configuration is
+/// used for joining, when the client knows only the hash in the join token. Servers must include the CA certificate in
+/// their chain.
 ///
-/// The receiver lists the servers that have presented another CA.
+/// The returned `watch::Receiver` lists the servers that have presented a different CA.
 pub fn pinned_config(
     ca_sha256: [u8; 32],
 ) -> Result<(ClientConfig, watch::Receiver<Vec<ServerName<'static>>>), TlsError> {
@@ -117,8 +118,8 @@ fn certificates(
     Ok(certificates)
 }
 
-/// Accepts a chain that contains the pinned CA and verifies with it as the only root. Names, validity and signatures
-/// are checked as usual.
+/// Accepts a certificate chain only if it contains the pinned CA and is valid with that CA as the only trust root.
+/// Names, validity periods and signatures are checked as usual.
 #[derive(Debug)]
 struct PinnedVerifier {
     ca_sha256: [u8; 32],

@@ -137,7 +137,8 @@ impl Watch {
                         || Status::internal("the watch returned an error that is not a Status"),
                     )))
                 }
-                // Skip event types of newer servers; they carry no change.
+                // Skip unknown event types, which newer servers may send. Such events do not describe a change to an
+                // object.
                 v1::watch_event::Type::Unspecified => continue,
             });
         }

@@ -100,8 +100,8 @@ impl std::str::FromStr for Duration {
                 }
             };
             let too_long = || DurationError::TooLong(text.to_owned());
-            /// Maximum digits in each part of a number. A longer integer part is rejected as too long, and further
-            /// fractional digits are ignored.
+            /// Maximum number of digits in the integer part and in the fractional part of a number. A longer integer
+            /// part is rejected as too long, and excess fractional digits are ignored.
             const MAX_DIGITS: usize = 18;
             let integer = integer.trim_start_matches('0');
             if integer.len() > MAX_DIGITS {

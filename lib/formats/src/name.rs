@@ -270,7 +270,8 @@ pub fn percent(text: &str) -> Vec<String> {
     vec![explain(message, PERCENT_FORMAT, &["1%", "93%"])]
 }
 
-/// Validates a sysctl name, separated by dots or slashes as in sysctl(8). A valid name cannot escape `/proc/sys`.
+/// Validates a sysctl name, whose segments are separated by dots or slashes as in sysctl(8). A valid name cannot refer
+/// to a path outside `/proc/sys`.
 pub fn sysctl(text: &str) -> Vec<String> {
     const MAX_BYTES: usize = 253;
     let is_segment = |segment: &str| {

@@ -10,8 +10,8 @@ use std::str::FromStr;
 const NANOS_PER_UNIT: i128 = 1_000_000_000;
 /// Kubernetes caps parsed values at `i64::MAX`.
 const MAX_NANOS: i128 = (i64::MAX as i128) * NANOS_PER_UNIT;
-/// Maximum number of digits. It is far more than any value below the cap needs, and keeps hostile input from making the
-/// arithmetic expensive.
+/// Maximum number of digits in a quantity. No value up to `MAX_NANOS` needs nearly this many digits. The limit keeps
+/// hostile input from making the arithmetic expensive.
 const MAX_DIGITS: usize = 64;
 
 /// The notation in which a quantity is formatted.
@@ -93,7 +93,7 @@ fn decimal_nanos(digits: &[u8], exponent: i64) -> Option<i128> {
             .unwrap_or(usize::MAX)
             .min(significant.len());
         let (retained, dropped) = significant.split_at(significant.len() - drop);
-        // If all digits are shifted out, the nonzero remainder still rounds up.
+        // If all digits are below nano precision, the value is still nonzero and rounds up to one nano-unit.
         (retained, 0, dropped.iter().any(|d| *d != b'0'))
     };
     let mut value: i128 = 0;
@@ -156,7 +156,7 @@ impl Quantity {
             ),
             Scale::Binary(bits) => {
                 let nanos = binary_nanos(&digits, fraction.len(), bits).unwrap_or(MAX_NANOS);
-                // A value below one has no binary notation that parses back to the same value.
+                // Use decimal notation for a value below 1, because no binary notation parses back to such a value.
                 let format = if nanos > 0 && nanos < NANOS_PER_UNIT {
                     Format::DecimalSi
                 } else {
@@ -272,7 +272,7 @@ fn well_formed_suffix(suffix: &str) -> bool {
 /// Returns `digits` × 2^`bits` in nano-units, rounded up. The last `fraction` digits are decimal places.
 fn binary_nanos(digits: &[u8], fraction: usize, bits: u32) -> Option<i128> {
     let mut value: i128 = 0;
-    // Handle the integer and fractional parts separately, because only the integer part can exceed the cap.
+    // Handle the integer and fractional parts separately, because only the integer part can exceed the maximum value.
     let (integer, fraction_digits) = digits.split_at(digits.len().saturating_sub(fraction));
     for digit in integer {
         value = value
@@ -313,7 +313,8 @@ fn divide_away_from_zero(value: i128, divisor: i128) -> i128 {
 }
 
 impl fmt::Display for Quantity {
-    /// Writes the canonical form of Kubernetes: no fraction, and the largest suffix that keeps the value exact.
+    /// Writes the quantity in the Kubernetes canonical form, which has no fractional digits and uses the largest suffix
+    /// that keeps the value exact.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.nanos == 0 {
             return f.write_str("0");

@@ -18,8 +18,8 @@ pub fn go_duration(text: &str) -> Option<i64> {
     Some(if negative { -nanos } else { nanos })
 }
 
-/// Parses the OpenAPI `duration` format into nanoseconds: a Go duration, or one with long unit names such as `2 days`
-/// or `1 week`.
+/// Parses the OpenAPI `duration` format into nanoseconds. The format accepts Go durations, and also long unit names as
+/// in `2 days` or `1 week`.
 pub fn duration(text: &str) -> Option<i64> {
     if let Some(nanos) = go_duration(text) {
         return Some(nanos);

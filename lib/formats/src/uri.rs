@@ -93,7 +93,7 @@ fn bad_escape(path: &str) -> Option<&str> {
     })
 }
 
-/// Decodes percent escapes, and plus signs as spaces.
+/// Decodes percent escapes, and converts plus signs to spaces.
 fn unescaped(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

@@ -1,7 +1,8 @@
 //! Certificate authorities (CAs) of the cluster.
 //!
-//! There are two roots. The cluster CA issues API credentials (servers, nodes, users), and the peer CA issues Raft
-//! credentials, so that no API credential grants access to the replication port.
+//! There are two root CAs. The cluster CA issues API credentials for servers, nodes and users. The peer CA issues the
+//! credentials for Raft traffic between servers. The CAs are separate so that no API credential grants access to the
+//! Raft port.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -60,7 +61,8 @@ pub struct Credential {
 pub struct Subject {
     /// The user name.
     pub common_name: String,
-    /// The group. rcgen keeps only one attribute of each type, and no built-in identity needs two groups.
+    /// The organization, which Kubernetes interprets as the user's group. Only one is supported, because rcgen keeps
+    /// only one attribute of each type and no built-in identity needs two groups.
     pub organization: Option<String>,
     /// IP addresses and DNS names for server authentication; empty for a client certificate.
     pub addresses: Vec<String>,
@@ -74,8 +76,9 @@ impl CertificateAuthority {
         Self::from_pem(&certificate_pem, &key.serialize_pem())
     }
 
-    /// Creates the next CA of a rotation. Its chains include a certificate cross-signed by this CA, so clients that
-    /// trust this CA also trust the new one. Certificates that this CA issued stay valid.
+    /// Creates the CA that replaces this CA in a rotation. The certificate chains that the new CA issues include a copy
+    /// of its certificate that is cross-signed by this CA, so clients that trust only this CA also accept those chains.
+    /// Certificates that this CA issued stay valid.
     pub fn rotate(&self, common_name: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate()?;
         let parameters = root(common_name);
@@ -86,7 +89,8 @@ impl CertificateAuthority {
         Ok(next.with_lifetime(self.lifetime))
     }
 
-    /// Returns this CA without its predecessors, whose certificates are then no longer trusted.
+    /// Returns this CA with the previous CAs removed from its bundle. Certificates that the previous CAs issued are
+    /// then no longer trusted.
     pub fn without_predecessors(&self) -> Result<Self, AuthorityError> {
         const END: &str = "-----END CERTIFICATE-----\n";
         let first = self

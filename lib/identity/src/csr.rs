@@ -34,7 +34,8 @@ pub enum CsrError {
 /// A parsed CSR whose signature was verified, which proves possession of the key.
 #[derive(Clone, Debug)]
 pub struct Csr {
-    /// The subject's raw DER encoding, kept because it may contain any number of organizations.
+    /// The raw DER encoding of the subject. It is kept so that it can be copied into the certificate, because the
+    /// subject may contain several organizations and rcgen writes at most one.
     subject: Vec<u8>,
     key: SubjectPublicKeyInfo,
     pub common_name: String,
@@ -49,8 +50,8 @@ fn unreadable(error: impl ToString) -> CsrError {
     CsrError::Unreadable(error.to_string())
 }
 
-/// Returns the attribute values as strings. An undecodable value is an error, because another parser might interpret
-/// it.
+/// Returns the attribute values as strings. A value that cannot be decoded is an error and is not skipped, because
+/// another X.509 parser might be able to decode and use it.
 fn attribute_strings<'a, 'b: 'a>(
     all: impl Iterator<Item = &'a AttributeTypeAndValue<'b>>,
 ) -> Result<Vec<String>, CsrError> {
@@ -126,8 +127,9 @@ impl Csr {
 }
 
 impl CertificateAuthority {
-    /// Issues a certificate with the subject and all names in `request`, which the caller must have authorized.
-    /// `usages` are Kubernetes key usage names. The lifetime is capped at this CA's default.
+    /// Issues a certificate with the subject and all subject alternative names in `request`. The caller must already
+    /// have authorized the subject and the names. `usages` are Kubernetes key usage names. The lifetime is capped at
+    /// this CA's default lifetime.
     pub fn sign_csr(
         &self,
         request: &Csr,
@@ -163,7 +165,8 @@ impl CertificateAuthority {
     }
 }
 
-/// Returns a random serial number. It must be unique even if the same key is certified again.
+/// Returns a random serial number. It is not derived from the public key, because it must be unique even if several
+/// certificates are issued for the same key.
 fn serial_number() -> Result<Vec<u8>, AuthorityError> {
     let mut number = [0; 16];
     let filled = SystemRandom::new().fill(&mut number);
@@ -189,7 +192,7 @@ fn with_subject(
     let mut tbs = elements(tbs).ok_or_else(|| broken.clone())?;
     *tbs.get_mut(SUBJECT).ok_or(broken)? = subject;
     let tbs = element(SEQUENCE, &tbs);
-    // The leading zero is the number of unused bits in the last byte.
+    // A DER bit string starts with the number of unused bits in its last byte, which is 0 here.
     let signature = element(BIT_STRING, &[&[0], &key.sign(&tbs)?]);
     Ok(element(SEQUENCE, &[&tbs, algorithm, &signature]))
 }

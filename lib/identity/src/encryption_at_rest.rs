@@ -3,10 +3,11 @@
 //! A value is encrypted with AES-256-GCM, with its storage key as associated data. A value that was modified or moved
 //! to another storage key fails to decrypt.
 //!
-//! A key and nonce pair must never repeat, over years and across servers that do not coordinate. Each value therefore
-//! has its own AES key, derived with HMAC-SHA-256 from the encryption key and a 24-byte random salt that is stored with
-//! the value; the nonce is constant. Among 2^64 values, the probability of a salt collision is 2^-65, so no counter is
-//! needed and an encryption key has no usage limit.
+//! AES-GCM requires that no pair of key and nonce is ever used twice. This must hold over years of operation and across
+//! servers that do not coordinate. Each value therefore has its own AES key, and the nonce is constant. The AES key is
+//! derived with HMAC-SHA-256 from the encryption key and a 24-byte random salt, which is stored with the value. Among
+//! 2^64 values, the probability of a salt collision is 2^-65, so no counter is needed and an encryption key has no
+//! usage limit.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
@@ -14,7 +15,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::ca::{AuthorityError, private_key};
 
-/// Prefix of every encrypted value. Neither JSON nor any other text starts with it.
+/// Prefix of every encrypted value. It starts with a NUL byte, so it cannot be confused with the start of JSON or any
+/// other text.
 const MAGIC: &[u8] = b"\0se1";
 /// Position of the encryption key's number (big-endian) in an encrypted value.
 const NUMBER: std::ops::Range<usize> = 4..8;
@@ -38,7 +40,7 @@ pub fn new_material() -> Result<KeyMaterial, EncryptionError> {
     Ok(material)
 }
 
-/// Derives key material from a private key. Only holders of that key can derive it.
+/// Derives key material from a private key. Only holders of the private key can derive the same material.
 pub fn derived_material(key_pem: &str) -> Result<KeyMaterial, AuthorityError> {
     let key = private_key(key_pem)?;
     let key = hmac::Key::new(HMAC_SHA256, key.secret_der());
@@ -100,7 +102,8 @@ impl EncryptionKey {
         Ok(ciphertext)
     }
 
-    /// Decrypts a value. Returns `None` unless it is unmodified and was encrypted with this key for this storage key.
+    /// Decrypts a value. Returns `None` if the value was modified, or if it was encrypted with a different encryption
+    /// key or for a different storage key.
     pub fn decrypt(&self, storage_key: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
         if encryption_key_number(ciphertext) != Some(self.number) {
             return None;
@@ -113,7 +116,8 @@ impl EncryptionKey {
         Some(value)
     }
 
-    /// Derives the cipher for the one value that has this salt.
+    /// Derives the cipher for a value from the value's salt. Each value has a unique salt, and therefore its own
+    /// cipher.
     fn cipher(&self, salt: &[u8]) -> Option<LessSafeKey> {
         let key = UnboundKey::new(&AES_256_GCM, &digest(&self.key, salt));
         key.ok().map(LessSafeKey::new)

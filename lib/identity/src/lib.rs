@@ -1,14 +1,16 @@
 //! PKI of a cluster: CAs, certificates, renewal without restarts, and encryption at rest.
 //!
-//! A [`ReloadableCertificate`] can be replaced in TLS configurations that are in use, and [`Validity`] determines when
-//! it is due. The trusted CAs in a [`TrustStore`] can be replaced in the same way. A machine renews its certificate
-//! with a [`RenewalProof`] signed by the current key, which also works after expiry. [`OptionalClientAuth`] lets
-//! clients with invalid certificates complete the handshake, so that they get an API error. An [`EncryptionKey`]
-//! encrypts stored values that only servers may read.
+//! - A [`ReloadableCertificate`] can be replaced while TLS configurations are using it. [`Validity`] determines when a
+//!   certificate is due for renewal.
+//! - The trusted CAs in a [`TrustStore`] can also be replaced while they are in use.
+//! - A machine renews its certificate with a [`RenewalProof`] that is signed with its current key. This works even
+//!   after the certificate has expired.
+//! - Clients other than the cluster's machines request certificates with a [`Csr`].
+//! - [`OptionalClientAuth`] lets clients with invalid certificates complete the handshake, so that they get an API
+//!   error instead of a TLS error.
+//! - An [`EncryptionKey`] encrypts stored values that only servers may read.
 //!
-//! A [`Csr`] is a certificate signing request from any other client.
-//!
-//! File storage, request handling and authorization of names are deliberately out of scope.
+//! File storage, request handling and deciding which names a client may request are deliberately out of scope.
 
 #![forbid(unsafe_code)]
 

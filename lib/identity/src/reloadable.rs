@@ -38,7 +38,7 @@ impl ReloadableCertificate {
         Ok(Arc::new(ReloadableCertificate { current }))
     }
 
-    /// Replaces the certificate, starting with the next handshake.
+    /// Replaces the certificate. The new certificate is used from the next TLS handshake on.
     pub fn replace(&self, credential: &Credential) -> Result<(), AuthorityError> {
         let loaded = read(credential)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = loaded;

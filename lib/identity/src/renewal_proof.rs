@@ -1,4 +1,4 @@
-//! Certificate renewal proof: a CSR for a new certificate, signed with the key of the current one.
+//! Certificate renewal proof: a CSR for a new certificate, signed with the private key of the current certificate.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -54,7 +54,7 @@ impl TrustStore {
         Ok(Arc::new(TrustStore { current: verifiers }))
     }
 
-    /// Replaces the CA bundle, starting with the next handshake.
+    /// Replaces the CA bundle. The new bundle is used from the next TLS handshake on.
     pub fn replace(&self, ca_bundle_pem: &str) -> Result<(), AuthorityError> {
         let verifiers = Verifiers::of(ca_bundle_pem)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = verifiers;
@@ -120,8 +120,8 @@ impl ClientCertVerifier for TrustStore {
         false
     }
 
-    /// Sends no CA hints, because they would become stale after a rotation. Clients choose their certificate
-    /// themselves.
+    /// Returns no CA names for the TLS certificate request, because the names would become stale after a CA rotation.
+    /// Clients choose their certificate without these hints.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

@@ -1,5 +1,5 @@
 //! Optional client authentication: completes the TLS handshake even for clients whose certificate is expired or from
-//! another cluster, so that the API can return a proper error.
+//! another cluster, so that the API server can return an API error instead of a TLS error.
 
 use std::sync::Arc;
 
@@ -10,8 +10,9 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::trust::TrustStore;
 
-/// Accepts any client certificate whose key the client holds. The server must call [`verify_chain`](Self::verify_chain)
-/// before it trusts the certificate's contents.
+/// A verifier that accepts any client certificate during the handshake, provided that the client holds the
+/// certificate's private key. The server must call [`verify_chain`](Self::verify_chain) before it trusts the
+/// certificate's contents.
 #[derive(Debug)]
 pub struct OptionalClientAuth {
     trust: Arc<TrustStore>,

@@ -30,7 +30,8 @@ impl Validity {
         now >= self.renewal_time()
     }
 
-    /// Returns true if the certificate has expired. It is still valid during the second of `not_after`.
+    /// Returns true if the certificate has expired. `not_after` is inclusive, so the certificate is valid until the end
+    /// of that second.
     pub fn is_expired(&self, now: SystemTime) -> bool {
         now >= self.ends + Duration::from_secs(1)
     }

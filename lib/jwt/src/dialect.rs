@@ -1,10 +1,11 @@
-//! The two sets of parsing rules: the API server's and Envoy's.
+//! The two sets of JWT parsing rules: the rules that the API server uses, and the Envoy-compatible rules that the proxy
+//! uses.
 
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine as _, alphabet};
 
-/// Base64url with optional padding, which some issuers add although RFC 7515 forbids it.
+/// Base64url decoding that accepts padding. Some issuers add padding although RFC 7515 forbids it.
 const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::URL_SAFE,
     GeneralPurposeConfig::new()

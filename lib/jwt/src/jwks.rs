@@ -118,7 +118,8 @@ impl Key {
         })
     }
 
-    /// Returns whether `tag` is this key's signature of `message`. An algorithm of another key type never verifies.
+    /// Returns whether `tag` is this key's signature of `message`. Returns false if `algorithm` is meant for a
+    /// different type of key.
     pub(crate) fn verifies(&self, algorithm: Algorithm, message: &[u8], tag: &[u8]) -> bool {
         let public = |scheme: &'static dyn signature::VerificationAlgorithm, key: &[u8]| {
             signature::UnparsedPublicKey::new(scheme, key)

@@ -43,7 +43,7 @@ impl SigningKey {
         Ok(SigningKey { pair, public })
     }
 
-    /// Returns the key that verifies this key's tokens.
+    /// Returns the public key, which verifies the tokens that this key signs.
     pub fn public_key(&self) -> &Key {
         &self.public
     }

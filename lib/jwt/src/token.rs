@@ -54,10 +54,12 @@ pub struct Token {
 }
 
 impl Token {
-    /// Parses a token without verifying it. Only a signature by one of the `accepted` algorithms can verify later.
+    /// Parses a token without verifying it. Later verification succeeds only if the token is signed with one of the
+    /// `accepted` algorithms.
     ///
-    /// The checks run in Envoy's order, because the proxy reports the first error to the client. The caller limits the
-    /// length of `encoded`; the JSON parser limits the nesting depth.
+    /// The checks run in the same order as in Envoy, because the proxy reports the first error to the client and must
+    /// report the same error as Envoy. The caller must limit the length of `encoded`; the JSON parser limits the
+    /// nesting depth.
     pub fn parse(
         encoded: &str,
         dialect: Dialect,

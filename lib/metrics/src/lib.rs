@@ -62,7 +62,7 @@ impl Labels {
         self.0.push('"');
     }
 
-    /// Returns these labels followed by one more.
+    /// Returns this label set with one more label appended.
     #[must_use]
     pub fn with(mut self, name: &str, value: &str) -> Labels {
         self.push(name, value);
@@ -132,7 +132,8 @@ impl<'a> Encoder<'a> {
     }
 }
 
-/// Writes the series of one metric family. It borrows the [`Encoder`], which keeps the family's lines contiguous.
+/// Writes the series of one metric family. A `Family` mutably borrows the [`Encoder`], so no other family can write
+/// between its lines.
 pub struct Family<'a> {
     name: &'a str,
     out: &'a mut String,
@@ -148,8 +149,9 @@ impl Family<'_> {
 
     /// Writes one series of a histogram.
     ///
-    /// `buckets` yields each finite upper bound, in ascending order, with the number of observations above the previous bound
-    /// and up to this one (not cumulative). `count` includes the observations above the last bound.
+    /// `buckets` yields `(bound, observations)` pairs for the finite upper bounds, in ascending order. The numbers are
+    /// not cumulative: `observations` counts only the values that are greater than the previous bound and at most
+    /// `bound`. `count` is the total number of observations, including those above the last bound.
     pub fn histogram(
         &mut self,
         labels: &Labels,

@@ -1,8 +1,8 @@
-//! API aggregation: each API group version is served either locally or by an extension API server behind the Service
-//! that its APIService names.
+//! API aggregation. Each API group version is served either locally or by an extension API server. In the second case,
+//! the APIService of the group version names the Service of that server.
 //!
-//! This module computes the required local APIServices and the availability of remote ones, and merges discovery and
-//! OpenAPI documents ([`documents`]). The requests themselves are made in `server/api`.
+//! This module computes which local APIServices must exist and whether remote APIServices are available, and it merges
+//! discovery and OpenAPI documents ([`documents`]). The requests to extension API servers are made in `server/api`.
 
 pub mod documents;
 
@@ -18,12 +18,12 @@ pub const AVAILABLE: &str = "Available";
 /// The `Available` reason of APIServices that are served locally.
 pub const LOCAL: &str = "Local";
 pub(crate) const LOCAL_MESSAGE: &str = "Local APIServices are always available";
-/// Label on APIServices that the server manages. The value is `onstart` for built-in groups, which are created once,
-/// and `true` for CRD groups, which are kept in sync with the CRDs.
+/// Label on the APIServices that the server manages. The value is `onstart` for the APIServices of built-in groups,
+/// which are created once. It is `true` for the APIServices of CRD groups, which are kept in sync with the CRDs.
 const AUTO_MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
-/// Discovery priorities; clients prefer higher values. Built-in groups come first, in table order, followed by CRD
-/// groups with the same priorities as in Kubernetes.
+/// Discovery priorities; clients prefer higher values. Built-in groups rank highest, in the order of the table of
+/// built-in kinds. CRD groups rank below them, with the same priorities as in Kubernetes.
 const BUILT_IN_PRIORITY: usize = 18_000;
 const BUILT_IN_PRIORITY_STEP: usize = 50;
 const BUILT_IN_VERSION_PRIORITY: usize = 100;
@@ -104,8 +104,8 @@ pub fn is_available(api_service: &Value) -> bool {
     conditions.any(|it| it["type"] == AVAILABLE && it["status"] == "True")
 }
 
-/// Checks the Service of an APIService and its EndpointSlices. Returns a false `Available` condition if no request can
-/// reach the extension API server through them.
+/// Checks the Service of an APIService and the Service's EndpointSlices. Returns an `Available` condition with status
+/// `False` if no request can reach the extension API server through that Service.
 pub fn check_service(
     api_service: &Value,
     service: Option<&Value>,

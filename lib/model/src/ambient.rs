@@ -12,8 +12,8 @@ pub const LABEL: &str = "istio.io/dataplane-mode";
 pub const AMBIENT: &str = "ambient";
 /// The label value that opts a pod out.
 pub const NONE: &str = "none";
-/// Marks a pod that was enrolled through its namespace label at creation. A node may observe the pod before it observes
-/// that label, so this marker makes the node fetch the namespace.
+/// Marks a pod that was enrolled through its namespace's label when the pod was created. A node's watches may deliver
+/// the pod before the namespace's label, so this marker tells the node to fetch the namespace.
 pub const ENROLLED_AT_CREATION: &str = "mesh.trireme.io/created-ambient";
 /// Pod condition set by the node. True while the pod's traffic is redirected through the node proxy.
 pub const CONDITION: &str = "mesh.trireme.io/Ambient";
@@ -45,7 +45,7 @@ impl Candidate<'_> {
         }
     }
 
-    /// Returns the reason that the pod cannot be enrolled regardless of labels, if there is one.
+    /// If the pod cannot be enrolled in ambient mode regardless of its labels, returns the reason.
     pub fn exclusion_reason(&self) -> Option<&'static str> {
         if self.has_proxy {
             Some("it already has a sidecar or gateway proxy")
@@ -79,8 +79,8 @@ pub fn is_redirected(pod: &Pod) -> bool {
         .any(|it| it.type_ == CONDITION && it.status == "True")
 }
 
-/// Returns the workload name used in metrics: the Deployment that owns the pod's ReplicaSet, any other controller, or
-/// the pod itself.
+/// Returns the workload name that is used in metrics. For a pod of a Deployment, this is the Deployment's name. For a
+/// pod with any other controller, it is that controller's name. Otherwise it is the pod's own name.
 pub fn workload_name(pod: &ObjectMeta) -> &str {
     let mut owners = pod.owner_references.iter().flatten();
     let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else {

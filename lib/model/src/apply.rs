@@ -1,8 +1,9 @@
 //! Server-side apply and field ownership tracking (`metadata.managedFields`).
 //!
-//! Follows Kubernetes' structured-merge-diff (KEP-555). The applied configuration is merged into the live object. A
-//! field that the manager applied before and now omits is removed unless another manager owns it. Changing a field that
-//! another manager owns is a conflict unless forced. Other writes are tracked too, so that appliers conflict with them.
+//! This module follows Kubernetes' structured-merge-diff (KEP-555). The applied configuration is merged into the live
+//! object. If a manager omits a field that it applied before, the field is removed unless another manager owns it.
+//! Changing a field that another manager owns is a conflict, unless the apply is forced. Creates, updates and patches
+//! are tracked too, so that a later apply that changes their fields reports a conflict.
 //!
 //! A `resourceVersion` or `uid` in the configuration is a precondition. The caller checks the schema beforehand, and
 //! applies defaults and validation afterwards.
@@ -34,7 +35,8 @@ pub const MAX_MANAGER_NAME_BYTES: usize = 128;
 /// full path and its manager.
 const MAX_LISTED_CONFLICTS: usize = 1000;
 
-/// The manager that is assigned the existing fields of an object that has no `managedFields` when it is first applied.
+/// The placeholder manager for an object that has no `managedFields`. The first apply to such an object assigns the
+/// object's existing fields to this manager.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
 /// Server-managed metadata fields. No manager owns them, and an apply cannot change them.
@@ -85,10 +87,10 @@ fn typed_patch_error(kind: &Kind, applied: &Value, error: &str) -> Status {
     ))
 }
 
-/// Merges an applied configuration into the live object, or creates the object if there is none.
+/// Merges an applied configuration into the live object, or creates the object if it does not exist.
 ///
-/// Returns an identical copy of the live object if nothing changes. Conflicts result in a 409 that lists each field and
-/// its owner.
+/// Returns an identical copy of the live object if nothing changes. Conflicts result in a 409 error that lists each
+/// conflicting field and its owner.
 pub fn apply(
     kind: &Kind,
     live: Option<&Value>,
@@ -281,8 +283,8 @@ pub fn track(
     managers.write(new);
 }
 
-/// Returns the fields that this write can change. A write to the main resource excludes the status if the kind has a
-/// status subresource; a write to that subresource excludes everything else.
+/// Returns the fields that this write can change. If the kind has a status subresource, a write to the main resource
+/// cannot change the status, and a write to the status subresource cannot change the rest of the object.
 fn writable_fields(kind: &Kind, subresource: &str, object: &Value) -> Value {
     let Some(map) = object.as_object() else {
         return json!({});

@@ -136,7 +136,7 @@ impl Policy {
         parse::policy(text)
     }
 
-    /// Returns the default policy, used when the operator configures none.
+    /// Returns the default policy, which is used when the operator has not configured a policy.
     pub fn standard() -> Policy {
         static STANDARD: OnceLock<Policy> = OnceLock::new();
         let read = || Policy::parse(include_str!("audit/default.yaml")).unwrap_or_default();

@@ -18,12 +18,13 @@ pub const NAMESPACE: &str = "kube-system";
 /// The group of every user that authenticates with a bootstrap token.
 pub const GROUP: &str = "system:bootstrappers";
 
-/// The ConfigMap for cluster discovery. Bootstrap tokens sign it, so that a client with only a token can verify it.
+/// The ConfigMap for cluster discovery. It contains one signature per bootstrap token, so that a client that has only a
+/// token can verify the ConfigMap.
 pub const CLUSTER_INFO: &str = "cluster-info";
 pub const CLUSTER_INFO_NAMESPACE: &str = "kube-public";
 /// The key of the signed entry in the `cluster-info` ConfigMap.
 pub const KUBECONFIG: &str = "kubeconfig";
-/// The prefix of signature keys in the `cluster-info` ConfigMap, followed by the token ID.
+/// The prefix of the signature keys in the `cluster-info` ConfigMap. The rest of each key is the token ID.
 pub const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
 
 /// Matches text against a pattern that is compiled once. Patterns end with `\z` so that a trailing newline never

@@ -14,7 +14,7 @@ pub const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 pub const KUBELET_CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 /// The signer of kubelet serving certificates.
 pub const KUBELET_SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
-/// The legacy signer for requests that predate `signerName`, which placed no restrictions on certificates.
+/// The legacy signer for requests that predate `signerName`. This signer placed no restrictions on certificates.
 pub const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
 
 /// The conditions that can only be set through the `approval` subresource.
@@ -123,7 +123,7 @@ pub fn is_built_in_signer(signer: &str) -> bool {
     [CLIENT_SIGNER, KUBELET_CLIENT_SIGNER, KUBELET_SERVING_SIGNER].contains(&signer)
 }
 
-/// Returns the reason that a built-in signer rejects an approved request, or `None` if it can sign it.
+/// Returns the reason why a built-in signer rejects an approved request, or `None` if the signer can sign the request.
 pub fn rejection_reason(
     signer: &str,
     requested: &RequestedNames,

@@ -1,7 +1,7 @@
 //! CIDR arithmetic for allocating pod CIDRs to nodes and cluster IPs to Services.
 //!
-//! A cluster has a pod CIDR and a Service CIDR per IP family. The IPv6 pair, which can be added to a running cluster,
-//! is [`Ipv6`].
+//! A cluster has one pod CIDR and one Service CIDR per IP family. [`Ipv6`] holds the two IPv6 CIDRs, which can be added
+//! to a running cluster.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -82,8 +82,8 @@ impl IpRange {
         self.offset_of(other.at(0)).is_some() || other.offset_of(self.at(0)).is_some()
     }
 
-    /// Returns all subnets with the given prefix length, in order. Returns none if the CIDR is smaller than one such
-    /// subnet.
+    /// Returns all subnets with the given prefix length, in order. The iterator is empty if the CIDR is smaller than a
+    /// subnet with that prefix length.
     pub fn subnets(self, prefix: u8) -> impl Iterator<Item = IpRange> {
         let is_part = (self.prefix..=self.bits()).contains(&prefix);
         let part = IpRange { prefix, ..self };

@@ -1,8 +1,8 @@
-//! Structural limits on an object, checked before any processing whose cost depends on the object's structure.
+//! Structural limits on an object. They are checked before any processing whose cost depends on the object's structure.
 //!
-//! The request size alone does not bound that cost: pruning, validation and field tracking build a path for each value,
-//! defaulting and validation add data for each list item, and a regular expression of a few bytes can compile to a
-//! megabyte.
+//! The limit on request size is not enough to bound that cost. Pruning, validation and field tracking build a field
+//! path for each value. Defaulting and validation add data for each list item. A regular expression of a few bytes can
+//! compile to a megabyte.
 
 use serde_json::Value;
 use trireme_cel as cel;
@@ -19,15 +19,16 @@ pub const MAX_DEPTH: usize = trireme_yaml::MAX_DEPTH;
 /// are reserved for the lists, tables, watch events and admission reviews that wrap the object.
 pub const MAX_STORED_DEPTH: usize = 120;
 
-/// Maximum number of list items that are objects. Each gets defaults, a `managedFields` entry and possibly several
-/// errors. An object of the maximum size reaches this count only if the items average 15 bytes.
+/// Maximum total number of list items that are themselves objects. Each such item gets defaults, a `managedFields`
+/// entry and possibly several errors. A stored object of the maximum size reaches this count only if its list items
+/// average 15 bytes or less.
 pub const MAX_LIST_OBJECTS: usize = 100_000;
 
-/// Limit on the sum of the lengths of all field paths. A CRD of 1.5 MiB reaches about 15 MiB.
+/// Limit on the sum of the lengths of all field paths in an object. For a CRD of 1.5 MiB, the sum is about 15 MiB.
 pub const MAX_PATH_BYTES: usize = 128 * 1024 * 1024;
 
-/// Limit on the estimated cost of compiling all regular expressions in an object (see [`Cost`]): about 10,000 ordinary
-/// patterns, or 80 of the largest.
+/// Limit on the estimated cost of compiling all regular expressions in an object (see [`Cost`]). It allows about 10,000
+/// ordinary patterns, or 80 patterns of the maximum size.
 pub const MAX_REGEX_COST: u64 = 4_000_000;
 
 /// Checks a decoded request body or a patched object against the limits on depth, list items and path length.
@@ -134,8 +135,9 @@ fn contains_patterns(kind: &Kind) -> bool {
     !kind.is_from_crd() && (kind.is_istio() || GROUPS.contains(&kind.group()))
 }
 
-/// Checks [`MAX_REGEX_COST`] before validation compiles anything. An object that an earlier release stored above the
-/// limit can be updated if its cost does not increase.
+/// Checks the object's regular expressions against [`MAX_REGEX_COST`] before validation compiles any of them. If an
+/// earlier release stored the object with a cost above the limit, the object can still be updated as long as its cost
+/// does not increase.
 pub(crate) fn check_regex_cost(
     kind: &Kind,
     new: &Value,
@@ -155,8 +157,9 @@ pub(crate) fn check_regex_cost(
     Err(FieldError::forbidden("spec", detail))
 }
 
-/// Sums the compilation cost of all patterns in a value. Patterns are recognized by the field names used in the kinds
-/// for which [`contains_patterns`] is true.
+/// Sums the compilation cost of all regular expressions in a value, including the constant patterns in CEL expressions.
+/// Patterns and expressions are recognized by the field names that hold them in the kinds for which
+/// [`contains_patterns`] is true.
 fn regex_cost(value: &Value) -> u64 {
     match value {
         Value::Array(items) => items.iter().map(regex_cost).sum(),

@@ -1,8 +1,8 @@
 //! Cron schedules: parsing, and computing the next scheduled time.
 //!
 //! A schedule has five fields or is a descriptor such as `@daily`. The time zone database is compiled in, so that all
-//! servers compute the same result. As in Kubernetes, a local time that is skipped by a daylight saving change does not
-//! fire, and one that is repeated fires twice.
+//! servers compute the same result. As in Kubernetes, a schedule does not fire at a local time that a daylight saving
+//! change skips, and fires twice at a local time that occurs twice.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;

@@ -38,7 +38,8 @@ pub(crate) fn default(map: &mut Map<String, Value>, field: &str, value: impl Int
     }
 }
 
-/// Sets the field if it is missing or empty. For fields that are non-pointer strings in Kubernetes' Go types.
+/// Sets the field if it is missing or empty. Use this for fields that are non-pointer strings in Kubernetes' Go types,
+/// where an empty string means unset.
 pub(crate) fn default_text(map: &mut Map<String, Value>, field: &str, value: &str) {
     if text(map, field).is_empty() {
         map.insert(field.to_owned(), value.into());

@@ -6,7 +6,8 @@ use crate::kinds::{Kind, Kinds, Subresource, group_version};
 use crate::openapi::Document;
 
 fn response_kind((group, version, kind): (&str, &str, &str), resource_kind: &Kind) -> Value {
-    // The aggregated format leaves group and version empty if they are those of the resource itself.
+    // The aggregated format leaves the group and version empty if they are the same as the resource's own group and
+    // version.
     let (group, version) = if group == resource_kind.group() && version == resource_kind.version() {
         ("", "")
     } else {

@@ -32,8 +32,9 @@ pub const MAX_ALLOCATION_RESULTS: usize = 32;
 /// Maximum number of pods that can reserve one claim at a time, as in Kubernetes.
 pub const MAX_CONSUMERS: usize = 256;
 
-/// Returns a pod's claims with the names of their ResourceClaims. The name is `None` if the claim has not been
-/// generated from its template yet. Claims that the pod's status marks as not needed are skipped.
+/// Returns each entry of the pod's `spec.resourceClaims` with the name of its ResourceClaim object. The name is `None`
+/// if the ResourceClaim has not been generated from its template yet. Entries that the pod's status marks as not needed
+/// are skipped.
 pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&PodResourceClaim, Option<&str>)> {
     let entries = pod
         .spec
@@ -75,8 +76,8 @@ pub fn results_of(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
     results.unwrap_or_default()
 }
 
-/// Returns driver, pool and name of the devices that are allocated exclusively to a claim, which excludes shared and
-/// admin-access allocations.
+/// Returns the driver, pool and name of each device that is allocated exclusively to a claim. Shared allocations and
+/// admin-access allocations are not exclusive.
 pub fn exclusive_devices(claim: &Value) -> BTreeSet<[&str; 3]> {
     let results = items(&claim["status"]["allocation"]["devices"]["results"]).iter();
     results
@@ -85,7 +86,7 @@ pub fn exclusive_devices(claim: &Value) -> BTreeSet<[&str; 3]> {
         .collect()
 }
 
-/// Returns an error message if two different claims are both allocated the same device exclusively.
+/// Returns an error message if the same device is allocated exclusively to two different claims.
 pub fn allocation_conflict(claim: &Value, other: &Value) -> Option<String> {
     let (devices, others) = (exclusive_devices(claim), exclusive_devices(other));
     let device = devices.intersection(&others).next()?.join("/");

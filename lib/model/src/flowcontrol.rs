@@ -1,16 +1,18 @@
 //! API Priority and Fairness: the default PriorityLevelConfigurations and FlowSchemas, with the names, precedences and
 //! shares of Kubernetes 1.36.
 //!
-//! Two levels and two schemas are mandatory and cannot be changed: `exempt` keeps the API available to administrators,
-//! and `catch-all` handles requests that match no other schema. The others are suggested, and are updated with each
-//! release while their [`AUTO_UPDATE`] annotation is `true`.
+//! The priority levels and flow schemas named `exempt` and `catch-all` are mandatory and cannot be changed. `exempt`
+//! keeps the API available to administrators, and `catch-all` handles requests that match no other schema. The other
+//! objects are what Kubernetes calls the suggested configuration: each release updates them to its defaults, as long as
+//! their [`AUTO_UPDATE`] annotation is `true`.
 
 use serde_json::{Value, json};
 
 use crate::kinds::{FLOW_SCHEMA, Kind, PRIORITY_LEVEL_CONFIGURATION};
 use crate::meta;
 
-/// If `true`, the server keeps the object's spec at this release's default. If `false`, the user manages it.
+/// Annotation on the default objects. If it is `true`, the server keeps the object's spec at this release's default. If
+/// it is `false`, the user manages the spec.
 pub const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
 /// The name of the priority level and flow schema for requests that are never limited.
 pub const EXEMPT: &str = "exempt";
@@ -19,8 +21,8 @@ pub const CATCH_ALL: &str = "catch-all";
 
 /// Maximum number of requests waiting in one queue.
 const QUEUE_LENGTH: i64 = 50;
-/// The limited priority levels: name, nominal shares, lendable percent, and queue count with hand size. A level without
-/// queues rejects requests when no seat is free.
+/// The priority levels of type `Limited`, as (name, nominal concurrency shares, lendable percent, optional (queue
+/// count, hand size)). A level without queues rejects requests when it has reached its concurrency limit.
 const LEVELS: [(&str, i64, i64, Option<(i64, i64)>); 7] = [
     (CATCH_ALL, 5, 0, None),
     ("global-default", 20, 50, Some((128, 6))),

@@ -1,5 +1,5 @@
-//! Support for ingress-nginx annotations, which many Helm charts set regardless of the controller. The supported ones
-//! have the same meaning as in ingress-nginx.
+//! Support for ingress-nginx annotations, which many Helm charts set regardless of the ingress controller in use. The
+//! supported annotations have the same meaning as in ingress-nginx.
 
 mod access_control;
 pub mod classes;
@@ -18,8 +18,9 @@ const SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
 const FORCE_SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/force-ssl-redirect";
 const SUPPORTED: [&str; 4] = [REWRITE_TARGET, USE_REGEX, SSL_REDIRECT, FORCE_SSL_REDIRECT];
 
-/// Size limit for a compiled path regex. It is half of the proxies' limit, because a proxy that rejects one regex
-/// rejects the routes of all Ingresses.
+/// Size limit for a compiled path regex. It is half of the limit that the gateway proxies enforce. The margin matters
+/// because a proxy that rejects one regex rejects its whole route configuration, which contains the routes of all
+/// Ingresses.
 const MAX_REGEX_BYTES: usize = 128 * 1024;
 
 /// Returns the message that explains why the built-in gateway does not serve an Ingress with these access-control
@@ -118,7 +119,7 @@ fn compile_regex(expression: &str) -> Result<Regex, InvalidPath> {
         .build();
     built.map_err(|error| {
         let text = error.to_string();
-        // Keep only the last line. The earlier ones mark the error position.
+        // Keep only the last line of the error. The earlier lines only show the position of the error in the pattern.
         let last = text.lines().last().unwrap_or_default();
         InvalidPath(last.trim_start_matches("error: ").to_owned())
     })

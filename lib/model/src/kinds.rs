@@ -1,12 +1,12 @@
 //! The kinds that the API serves, and their kind-specific behaviour.
 //!
-//! A [`Kind`] is a cheap handle to a row of metadata (names, scope, verbs, subresources) and to its [`Rules`]:
-//! defaulting, create and update strategy, validation, table columns, field selectors and RBAC grants. Each built-in
-//! kind has one file below this module and one line in [`built_in!`]. Custom kinds come from CRDs ([`custom`]). Kinds
-//! are never looked up by name alone, because two groups can use the same name.
+//! A [`Kind`] is a cheap handle to a kind's metadata (its `Row`: names, scope, verbs and subresources) and to its
+//! [`Rules`]: defaulting, create and update strategy, validation, table columns, field selectors and RBAC grants. Each
+//! built-in kind has one file below this module and one line in [`built_in!`]. Custom kinds come from CRDs
+//! ([`custom`]). Kinds are never looked up by name alone, because two groups can use the same name.
 //!
-//! [`Kinds`] is an immutable snapshot of all served kinds. A request holds one snapshot for its whole duration, and the
-//! snapshot is replaced when CRDs change.
+//! [`Kinds`] is an immutable snapshot of all served kinds. A request uses one snapshot for its whole duration. When
+//! CRDs change, a new snapshot replaces the current one.
 
 mod admissionregistration;
 mod apiextensions;
@@ -67,7 +67,7 @@ pub use row::{Row, Subresource, Type};
 pub use rules::{Errors, Grants, Rules};
 pub use table::{Kinds, KindsError};
 
-/// A kind in one API version. Two handles are equal if group, version and kind are.
+/// A kind in one API version. Two `Kind` values are equal if they have the same group, version and kind name.
 #[derive(Clone)]
 pub struct Kind(Origin);
 
@@ -78,8 +78,9 @@ enum Origin {
     Custom(Custom),
 }
 
-/// Declares a constant for each built-in kind, and the table of all of them. The order is the discovery order of
-/// groups, of their versions (preferred first) and of the resources in a version.
+/// Declares a constant for each built-in kind, and a table of all built-in kinds. The order of the entries determines
+/// the order in API discovery: of the groups, of each group's versions (preferred version first), and of the resources
+/// in each version.
 macro_rules! built_in {
     ($($name:ident: $row:path,)*) => {
         $(pub const $name: &Kind = &Kind(Origin::BuiltIn(&$row));)*
@@ -388,8 +389,8 @@ impl Kind {
         }
     }
 
-    /// Returns the storage version of this kind, which is the kind itself unless it is an additional view of the same
-    /// objects.
+    /// Returns the kind under which this kind's objects are stored. That is usually the kind itself. For an additional
+    /// view of the same objects, such as an older API version, it is the underlying kind.
     pub fn stored(&self) -> Kind {
         match &self.0 {
             Origin::BuiltIn(row) => row.stored.map_or_else(|| self.clone(), Kind::built_in),
@@ -397,8 +398,9 @@ impl Kind {
         }
     }
 
-    /// Returns the version in which objects are modified and validated. That is the storage version, except for CRD
-    /// kinds, where each version has its own rules.
+    /// Returns the kind in the API version in which objects are modified and validated. For a built-in kind, this is
+    /// the storage version. For a CRD kind, it is the kind's own version, because each version of a CRD has its own
+    /// rules.
     pub fn working_version(&self) -> Kind {
         match self.is_from_crd() {
             true => self.clone(),
@@ -406,7 +408,7 @@ impl Kind {
         }
     }
 
-    /// Converts an object from this kind's version to the working version.
+    /// Converts an object from this kind's version to the version that [`Kind::working_version`] returns.
     pub fn to_stored(&self, object: &mut Value) {
         let working = self.working_version();
         if working != *self {
@@ -415,7 +417,7 @@ impl Kind {
         }
     }
 
-    /// Converts an object from the working version to this kind's version.
+    /// Converts an object from the version that [`Kind::working_version`] returns to this kind's version.
     pub fn to_served(&self, object: &mut Value) {
         if self.working_version() != *self {
             self.rules().to_served(object);
@@ -505,8 +507,8 @@ impl Kind {
         }
     }
 
-    /// Returns true if a reference by API version and kind, such as an owner reference, refers to this kind in any
-    /// version.
+    /// Returns true if a reference with this `apiVersion` and `kind`, such as an owner reference, refers to this kind.
+    /// Only the group and the kind name are compared, not the version.
     pub fn is_named_by(&self, api_version: &str, kind: &str) -> bool {
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
         group == self.group() && kind == self.kind()

@@ -189,7 +189,7 @@ fn check_minimum(
 
 /// Returns the limit-to-request ratio if it exceeds `ratio`.
 fn excess_ratio(ratio: Quantity, request: Quantity, limit: Quantity) -> Option<f64> {
-    // Multiply both sides by the request to avoid rounding.
+    // Compare the limit with `ratio * request` instead of dividing the limit by the request, which would round.
     let allowed = ratio.milli().saturating_mul(request.nanos());
     #[allow(
         clippy::cast_precision_loss,

@@ -32,7 +32,8 @@ fn text_map(object: &Value, field: &str) -> BTreeMap<String, String> {
     }
 }
 
-/// Returns the metadata map, creating it if it is missing. A value that is not an object is replaced by one.
+/// Returns the metadata map, creating it if it is missing. A value that is not a JSON object is replaced by an empty
+/// object.
 pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
     map_mut(
         map_mut(object)

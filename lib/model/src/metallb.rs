@@ -17,8 +17,8 @@ use crate::{cidr, meta};
 /// API group of these kinds.
 pub const GROUP: &str = "metallb.io";
 
-/// Service condition that reports whether it has an address from a pool. It is true exactly as long as the addresses in
-/// the status are reserved for that Service.
+/// The Service condition that reports whether the Service has an address from a pool. The condition is true exactly as
+/// long as the addresses in the Service's status are reserved for that Service.
 pub const ADDRESS_FROM_POOL: &str = "AddressFromPool";
 
 /// Service annotations, each with its current and its legacy name.
@@ -172,7 +172,8 @@ impl L2Advertisement {
             || any_selector_matches(pool_selectors, pool.metadata.labels.as_ref())
     }
 
-    /// Returns true if a node with these labels may announce. Without node selectors, every node may.
+    /// Returns true if a node with these labels may announce the addresses. If the advertisement has no node selectors,
+    /// every node is allowed.
     pub fn allows(&self, node: &BTreeMap<String, String>) -> bool {
         let selectors = &self.spec.node_selectors;
         selectors.is_empty() || any_selector_matches(selectors, Some(node))
@@ -188,7 +189,8 @@ pub struct AddressRange {
 
 impl AddressRange {
     pub fn contains(&self, address: IpAddr) -> bool {
-        // Every IPv4 address sorts before every IPv6 address, so the other IP family never matches.
+        // Every IPv4 address sorts before every IPv6 address, so an address of the other IP family is never within the
+        // range.
         self.first <= address && address <= self.last
     }
 
@@ -277,7 +279,7 @@ pub fn requested_addresses(service: &Service) -> Result<Vec<IpAddr>, AddressRequ
     addresses.collect()
 }
 
-/// Returns warnings for MetalLB annotations on a Service that are ignored.
+/// Returns a warning for each MetalLB annotation on the Service that Trireme ignores.
 pub fn warnings(service: &Value) -> Vec<String> {
     let requested = SHARED.iter();
     let requested = requested.filter(|name| meta::annotation(service, name).is_some());

@@ -7,7 +7,8 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::validate::items;
 
-/// Annotation with the pod's source: `file`, or `api` if absent.
+/// The annotation that holds the pod's source, which is `file` for a static pod. If the annotation is absent, the
+/// source is `api`.
 pub const SOURCE: &str = "kubernetes.io/config.source";
 /// Annotation with a hash of the manifest's content.
 pub const HASH: &str = "kubernetes.io/config.hash";

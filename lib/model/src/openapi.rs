@@ -1,7 +1,8 @@
 //! OpenAPI documents: v3 per group version, and v2 as a single document in JSON and protobuf.
 //!
-//! kubectl uses them for validation, `explain` and patch computation. They are built on first request and cached as
-//! bytes per kind table, so a server that is never queried for them spends no memory on them.
+//! kubectl uses the documents for validation, `explain` and patch computation. They are built on first request and
+//! cached as bytes in each table of served kinds ([`Kinds`]). A server that never receives an OpenAPI request therefore
+//! spends no memory on them.
 
 mod custom;
 mod definitions;
@@ -30,7 +31,7 @@ pub struct Document {
     pub hash: String,
 }
 
-/// The cached documents of one kind table.
+/// The cached documents for one table of served kinds ([`Kinds`]).
 #[derive(Default)]
 pub(crate) struct Documents {
     /// The hash of each group's v3 document, by path under `/openapi/v3/`, such as `apis/apps/v1`.
@@ -58,7 +59,7 @@ fn path_of(group: &str, version: &str) -> String {
     }
 }
 
-/// Returns the v3 documents of the built-in groups, by path. They are the same for every kind table.
+/// Returns the v3 documents of the built-in groups, by path. They do not depend on the installed CRDs.
 fn built_in() -> &'static [(String, Document)] {
     static DOCUMENTS: OnceLock<Vec<(String, Document)>> = OnceLock::new();
     DOCUMENTS.get_or_init(|| {
@@ -76,7 +77,7 @@ fn built_in() -> &'static [(String, Document)] {
     })
 }
 
-/// Returns the definitions that every custom resource needs, including those that they reference.
+/// Returns the definitions that every custom resource needs, and all the definitions that these refer to.
 fn common_definitions() -> &'static Map<String, Value> {
     static COMMON: OnceLock<Map<String, Value>> = OnceLock::new();
     COMMON.get_or_init(|| {
@@ -87,7 +88,8 @@ fn common_definitions() -> &'static Map<String, Value> {
         let mut definitions = Map::new();
         while let Some(name) = pending.pop() {
             if let Some(definition) = all.get(&name).filter(|_| !definitions.contains_key(&name)) {
-                // Called only to collect the referenced names.
+                // The converted definition is discarded. The call only adds the names that the definition references to
+                // `pending`.
                 definitions::to_v3(&name, definition, &mut pending);
                 definitions.insert(name, definition.clone());
             }
@@ -110,8 +112,8 @@ fn hash(parts: &[&[u8]]) -> String {
     )
 }
 
-/// Returns the hash for the document of a group with custom resources. It hashes the document's inputs, to avoid
-/// building it.
+/// Returns the hash that identifies the v3 document of a group with custom resources. The hash is computed from the
+/// inputs of the document, so that the document itself does not have to be built.
 fn digest(kinds: &Kinds, group: &str, version: &str) -> String {
     let mut text = String::from(env!("CARGO_PKG_VERSION"));
     for kind in kinds.of_group(group, version) {
@@ -155,8 +157,8 @@ pub fn v3_index(kinds: &Kinds) -> Value {
     json!({"paths": paths})
 }
 
-/// Returns the JSON document of one group. `path` is an index key such as `apis/apps/v1`. Documents of groups with
-/// custom resources are rebuilt on every request instead of cached, because there may be a thousand such groups and
+/// Returns the v3 JSON document of one group. `path` is an index key such as `apis/apps/v1`. The document of a group
+/// with custom resources is not cached but rebuilt on every request, because there may be a thousand such groups and
 /// clients cache the documents themselves.
 pub fn v3(kinds: &Kinds, path: &str) -> Option<Document> {
     let groups = kinds.groups();

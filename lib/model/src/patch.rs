@@ -14,15 +14,16 @@ use crate::complexity::{self, MAX_DEPTH};
 use crate::kinds::Kind;
 use crate::status::Status;
 
-/// Maximum number of operations in a JSON patch, as in Kubernetes. Each operation can copy the whole document.
+/// Maximum number of operations in a JSON patch, as in Kubernetes. The limit is needed because each operation can copy
+/// the whole document.
 pub const JSON_PATCH_MAX_OPERATIONS: usize = 10_000;
 
-/// Maximum total bytes that a JSON patch may copy or move to a deeper level. Each `copy` can double the document.
-/// Kubernetes has the same limit on copies.
+/// Maximum total bytes that a JSON patch may copy, or move to a deeper nesting level. The limit is needed because each
+/// `copy` operation can double the size of the document. Kubernetes has the same limit on copies.
 pub const JSON_PATCH_MAX_BYTES: usize = 3 * 1024 * 1024;
 
-/// Maximum total number of list items that a JSON patch may shift by inserting or removing before them. This allows
-/// every operation to target the head of a 5,000-item list.
+/// Maximum total number of list items that a JSON patch may shift. An insertion or removal shifts all the items that
+/// follow it. The limit is high enough for every operation of a patch to target the head of a 5,000-item list.
 pub const JSON_PATCH_MAX_SHIFTS: usize = 50_000_000;
 
 /// Applies a JSON patch.
@@ -129,8 +130,9 @@ impl Usage {
     }
 }
 
-/// Converts `replace` of a missing map member into `add`. Kubernetes does this in violation of RFC 6902, and clients
-/// rely on it, for example to set annotations on an object that has none.
+/// Converts a `replace` operation on a missing map member into an `add` operation. Kubernetes does the same, in
+/// violation of RFC 6902. Clients rely on this behaviour, for example to set annotations on an object that has no
+/// annotations.
 fn replace_as_add(
     operation: &json_patch::PatchOperation,
     document: &Value,

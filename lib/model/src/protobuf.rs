@@ -17,7 +17,8 @@ pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 
 const MAGIC: &[u8; 4] = b"k8s\0";
 
-/// Maximum message nesting depth. Only CRD schemas can get this deep; they may nest as far as the JSON parser allows.
+/// Maximum message nesting depth. Only CRD schemas can reach this depth, because they may be nested as deeply as the
+/// JSON parser allows.
 const MAX_DEPTH: usize = 128;
 
 /// The reason that an object cannot be decoded from or encoded as protobuf.
@@ -59,7 +60,7 @@ pub fn decode(bytes: &[u8]) -> Result<Value, Error> {
     Ok(Value::Object(object))
 }
 
-/// Encodes an object or list of a kind that [`decode`] knows.
+/// Encodes an object or a list. Supports the same kinds as [`decode`].
 pub fn encode(object: &Value) -> Result<Vec<u8>, Error> {
     let (api_version, kind) = (crate::meta::api_version(object), crate::meta::kind(object));
     let empty = Map::new();
@@ -130,7 +131,7 @@ fn find(api_version: &str, kind: &str) -> Option<MessageType> {
             ("authentication.k8s.io/v1", "TokenRequest") => {
                 "io.k8s.api.authentication.v1.TokenRequest".to_owned()
             }
-            // Every group registers these under its own version.
+            // Every API group registers these kinds under its own version, so any `apiVersion` is accepted.
             (
                 _,
                 "DeleteOptions" | "CreateOptions" | "UpdateOptions" | "PatchOptions" | "Status",

@@ -25,8 +25,8 @@ use crate::typed::Typed;
 /// Quantities by quota resource name.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// Compute resources, which quotas also accept without a `requests.` prefix. If a quota limits CPU or memory, every
-/// container must specify it.
+/// The compute resources. A quota can also name them without the `requests.` prefix. If a quota limits CPU or memory,
+/// every container must specify that resource.
 const COMPUTE_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 /// Resources with legacy object count quotas, named without the `count/` prefix.
 const LEGACY_COUNTED: [&str; 4] = [
@@ -175,8 +175,8 @@ pub fn usage(kind: &Kind, subject: Subject<'_>, now: Timestamp) -> Amounts {
     used
 }
 
-/// Returns the time from which a pod stops consuming quota. A pod that outlives its deletion grace period is stuck on a
-/// lost node, and its owner is not charged for that.
+/// Returns the time from which a pod stops consuming quota. A pod that still exists after its deletion grace period is
+/// considered stuck on a lost node, and no longer counts against the quota.
 pub fn usage_ends_at(pod: &Pod) -> Option<Timestamp> {
     let phase = pod
         .status
@@ -241,10 +241,11 @@ fn add_claim_usage(claim: &PersistentVolumeClaim, used: &mut Amounts) {
     }
 }
 
-/// Adds the maximum number of devices per class that a ResourceClaim can be allocated.
+/// Adds to `used` the maximum number of devices that can be allocated to a ResourceClaim, for each device class.
 fn add_device_usage(claim: &ResourceClaim, used: &mut Amounts) {
     let amounts_of = |class: &str, count: Option<i64>| {
-        // A request for all devices has no count, so it is charged the maximum.
+        // A request for all matching devices has no count, so it is charged for the maximum number of devices in an
+        // allocation.
         let count = count
             .and_then(|it| usize::try_from(it).ok())
             .filter(|it| *it > 0);
@@ -363,8 +364,8 @@ fn max_assign(total: &mut Amounts, other: &Amounts) {
     }
 }
 
-/// Returns the Kubernetes error message if any container omits a request or limit that a quota with these resource
-/// names requires.
+/// Checks that every container sets the requests and limits that a quota on the resources in `names` requires. Returns
+/// the Kubernetes error message if any are missing.
 pub fn missing_requirements<'a>(pod: &Pod, names: impl Iterator<Item = &'a str>) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     if spec.resources.is_some() {

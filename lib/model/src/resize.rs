@@ -28,8 +28,9 @@ const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 /// The resizable resources.
 const RESOURCES: [&str; 2] = ["cpu", "memory"];
 
-/// Prepares an update through the subresource: takes resources and resize policies from the request and everything else
-/// from the stored pod. Added, removed or renamed containers are kept so that validation rejects them.
+/// Prepares an update through the `resize` subresource: takes resources and resize policies from the request and
+/// everything else from the stored pod. If the request adds, removes or renames containers, those changes are kept so
+/// that validation rejects them.
 pub fn prepare(new: &mut Value, old: &Value) {
     let desired = std::mem::replace(new, old.clone());
     let fields = desired.pointer("/metadata/managedFields").cloned();
@@ -71,7 +72,7 @@ fn set_or_remove(map: &mut Map<String, Value>, field: &str, value: Option<&Value
     }
 }
 
-/// Validates an update through the subresource, with the same messages as Kubernetes.
+/// Validates an update through the `resize` subresource, with the same messages as Kubernetes.
 pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     if mirror_pod::is_mirror(old) {
         return vec![FieldError::forbidden("", "static pods cannot be resized")];
@@ -134,8 +135,8 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// Returns false if the pod's node runs an older release. Such a node reports no container resources in the status and
-/// would ignore a resize.
+/// Returns false if the pod's node runs an older release that does not support resizing. Such a node is recognized
+/// because it reports no container resources in the pod status. It would ignore a resize.
 fn node_supports_resize(pod: &Value) -> bool {
     let running = items(&pod["status"]["containerStatuses"])
         .iter()

@@ -1,7 +1,7 @@
 //! KubeSchedulerConfiguration: parses the file into one [`Scheduler`] per profile.
 //!
-//! The file is stored in a ConfigMap, so that it applies whichever server is the leader. The API rejects unsupported
-//! settings when the ConfigMap is written; nothing is silently ignored.
+//! The file is stored in a ConfigMap, so that the same configuration applies regardless of which server is the leader.
+//! The API rejects unsupported settings when the ConfigMap is written; nothing is silently ignored.
 
 mod arguments;
 mod plugins;
@@ -63,12 +63,13 @@ pub struct Scheduler {
     /// Default topology spread constraints, without selectors, for pods that define none. `None` selects the system
     /// defaults.
     pub spread: Option<Vec<TopologySpreadConstraint>>,
-    /// Node affinity that is added to every pod's own.
+    /// Node affinity that applies to every pod, in addition to the pod's own node affinity.
     pub added_affinity: Option<NodeAffinity>,
-    /// `hardPodAffinityWeight`: the score that an existing pod's required affinity gives to pods that match it.
+    /// `hardPodAffinityWeight`: the score that a node gains when the incoming pod matches a required affinity term of
+    /// an existing pod.
     pub hard_pod_affinity_weight: i64,
-    /// `ignorePreferredTermsOfExistingPods`: if true, existing pods' preferred terms count only for pods with preferred
-    /// terms of their own.
+    /// `ignorePreferredTermsOfExistingPods`: if true, the preferred affinity and anti-affinity terms of existing pods
+    /// are scored only if the incoming pod also has preferred terms.
     pub ignore_existing_preferred_terms: bool,
 }
 
@@ -189,7 +190,7 @@ impl Schedulers {
         Schedulers(all.map(|it| (it.name.clone(), Arc::new(it))).collect())
     }
 
-    /// Returns the profiles of a cluster without a scheduler configuration.
+    /// Returns the profiles that apply when the cluster has no scheduler configuration.
     pub fn defaults() -> &'static Schedulers {
         static DEFAULTS: OnceLock<Schedulers> = OnceLock::new();
         DEFAULTS.get_or_init(Schedulers::default)
@@ -200,8 +201,8 @@ impl Schedulers {
         self.0.get(if name.is_empty() { DEFAULT } else { name })
     }
 
-    /// Returns the profile with this name, or the default profile if there is none. The fallback lets callers explain
-    /// scheduling for a pod whose `schedulerName` matches no profile.
+    /// Returns the profile with this name, or the default profile if no profile has the name. With this fallback,
+    /// callers can still explain where a pod could be scheduled if its `schedulerName` matches no profile.
     pub fn or_default(&self, name: &str) -> Arc<Scheduler> {
         let found = self.get(name).or_else(|| self.get(DEFAULT)).cloned();
         found.unwrap_or_else(|| Arc::new(Scheduler::with_defaults(DEFAULT)))

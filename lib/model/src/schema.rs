@@ -106,7 +106,8 @@ fn check_custom(
     duplicates: Vec<String>,
     mode: FieldValidation,
 ) -> Result<Vec<String>, String> {
-    // Any built-in type works as a wrapper here, since only its metadata is checked.
+    // Wrap the metadata in a ConfigMap in order to check it. Any built-in type would work, because only the metadata is
+    // checked.
     let wrapper = tree::tree().index("io.k8s.api.core.v1.ConfigMap");
     let metadata = object.get_mut("metadata").map(Value::take);
     let mut unknown = Vec::new();

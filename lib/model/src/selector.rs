@@ -307,7 +307,7 @@ fn check_key(key: &str) -> Result<(), String> {
     if problems.is_empty() {
         return Ok(());
     }
-    // Kubernetes prints the missing path as Go prints a nil pointer.
+    // The error has no field path. Kubernetes then prints `<nil>`, which is how Go formats a nil pointer.
     Err(format!(
         "<nil>: Invalid value: {key:?}: {}",
         problems.join("; ")

@@ -51,7 +51,7 @@ impl Source {
         }
     }
 
-    /// Creates a source from a pod template or a pod. Returns `None` if the value is neither.
+    /// Creates a `Source` from a pod template or a pod. Returns `None` if the value is neither.
     pub fn read(name: String, template: Value) -> Option<Source> {
         let template = PodTemplateSpec::read(template).ok()?;
         let spec = template.spec.as_ref()?;
@@ -63,14 +63,15 @@ impl Source {
         !selector.is_empty() && selector.iter().all(has)
     }
 
-    /// Returns true if a selector that matches nothing was probably meant for these pods: they share a label key with
-    /// the selector, declare ports, and match none of the other Services' selectors (`others`).
+    /// Returns true if `selector`, which matches no pod, was probably meant to select this source's pods. That is the
+    /// case if the pods share a label key with the selector, declare ports, and match none of the other Services'
+    /// selectors (`others`).
     pub fn is_likely_target(&self, selector: &Labels, others: &[Labels]) -> bool {
         let shares_key = selector.keys().any(|key| self.labels.contains_key(key));
         shares_key && !self.ports.is_empty() && !others.iter().any(|other| self.is_selected(other))
     }
 
-    /// Formats the source's labels for the selector's keys.
+    /// Formats those labels of the source whose keys appear in the selector.
     pub fn labels_for(&self, selector: &Labels) -> String {
         let labels = selector
             .keys()

@@ -29,13 +29,13 @@ fn has_status(kind: &Kind) -> bool {
     kind.subresource("status").is_some()
 }
 
-/// Returns true if a PUT creates an object that does not exist, like `AllowCreateOnUpdate` in Kubernetes.
+/// Returns true if a PUT request creates the object when it does not exist, like `AllowCreateOnUpdate` in Kubernetes.
 pub fn creates_on_update(kind: &Kind) -> bool {
     kind.rules().allows_create_on_update()
 }
 
-/// Returns true if an update must specify a resource version. Leases require one, because clients use them for mutual
-/// exclusion.
+/// Returns true if an update must specify a resource version. Updates of Leases must, because clients use Leases for
+/// mutual exclusion.
 pub fn needs_version_on_update(kind: &Kind) -> bool {
     kind.rules().requires_resource_version()
 }
@@ -200,8 +200,9 @@ fn dedup_owner_references(metadata: &mut Map<String, Value>) {
     }
 }
 
-/// Returns true if two objects are equal in the fields that affect the generation: all but type, metadata and status. A
-/// custom resource's status counts unless it is a subresource.
+/// Returns true if two objects are equal in all the fields that affect the generation, which are all fields except
+/// `apiVersion`, `kind`, `metadata` and `status`. As an exception, `status` is also compared for a custom resource
+/// without a status subresource.
 fn same_content(kind: &Kind, one: &Value, other: &Value) -> bool {
     let ignores_status = has_status(kind) || !kind.is_from_crd();
     let affects_generation = |name: &str| match name {
@@ -227,8 +228,8 @@ pub(crate) fn restore_field(new: &mut Value, old: &Value, field: &str) {
     };
 }
 
-/// Returns a pod's QoS class, from its pod-level CPU and memory resources if it has any, or else from those of all its
-/// containers.
+/// Returns a pod's QoS class. The class is derived from the pod-level CPU and memory resources if they are set, and
+/// otherwise from the resources of all containers.
 pub fn quality_of_service(pod: &Value) -> &'static str {
     let mut any = false;
     let mut guaranteed = true;
@@ -305,7 +306,8 @@ pub fn scale_of(kind: &Kind, object: &Value) -> Value {
     })
 }
 
-/// Fails if a custom resource lacks the spec replicas field, which has no default for its Scale.
+/// Fails if a custom resource does not set the field that holds its desired replica count. The Scale of a custom
+/// resource has no default for this count.
 pub fn check_scale(kind: &Kind, object: &Value) -> Result<(), Status> {
     let (path, _) = kind.rules().replica_paths();
     let found = path

@@ -39,8 +39,8 @@ impl IncludeObject {
     }
 }
 
-/// A Table response, encoded row by row to save memory: lists can be long, and cells show only a small part of each
-/// object.
+/// A Table response. It is encoded row by row so that the objects do not all have to be kept in memory: lists can be
+/// long, and the cells show only a small part of each object.
 pub struct Table {
     json: Vec<u8>,
     is_empty: bool,
@@ -48,7 +48,8 @@ pub struct Table {
 
 impl Table {
     /// Starts a table. `metadata` is the list metadata (`resourceVersion`, `continue`, `remainingItemCount`), or the
-    /// `resourceVersion` of a single object. A watch includes the column definitions only once.
+    /// `resourceVersion` of a single object. `include_columns` exists because a watch sends the column definitions only
+    /// once.
     pub fn begin(kind: &Kind, metadata: &Value, include_columns: bool) -> Table {
         let columns: Value = match include_columns {
             true => {

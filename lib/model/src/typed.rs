@@ -34,9 +34,9 @@ macro_rules! typed {
     };
 }
 
-/// Sets a missing `lastTransitionTime` to the Unix epoch. Kubernetes accepts such conditions on these kinds, but the
-/// Rust type requires the field. Otherwise one incomplete condition would make a Service undecodable and cut off its
-/// traffic.
+/// Sets a missing `lastTransitionTime` of a status condition to the Unix epoch. On the kinds that use this function,
+/// Kubernetes accepts conditions without the field, but the Rust type requires it. Without this default, one incomplete
+/// condition would make a Service undecodable and cut off its traffic.
 fn default_transition_times(mut object: Value) -> Value {
     let conditions = object.pointer_mut("/status/conditions");
     let conditions = conditions.and_then(Value::as_array_mut).into_iter();

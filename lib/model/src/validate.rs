@@ -73,8 +73,9 @@ pub fn with_warnings(
     }
     let warnings = kind.rules().validate_with_warnings(new, old, &mut errors);
     check_field_formats(kind, false, new, &mut errors);
-    // Ratchet errors that the stored object already has: validation may have become stricter, and scaling, labeling and
-    // deleting must still work. Custom resources do their own ratcheting.
+    // Ignore errors that the stored object already has (ratcheting). Validation may have become stricter since the
+    // object was stored, and it must still be possible to scale, label and delete the object. Custom resources do their
+    // own ratcheting.
     if let Some(old) = old.filter(|_| !errors.is_empty() && !kind.is_custom()) {
         let mut existing = Errors::new();
         kind.rules().validate(old, &mut existing);
@@ -109,7 +110,8 @@ fn remove_existing(errors: &mut Errors, existing: &[FieldError]) {
     errors.retain(|error| !existing.contains(&key(error)));
 }
 
-/// Checks the kind's field formats, either inside or outside `status`.
+/// Checks the kind's field formats: for the fields under `status` if `in_status` is true, and otherwise for all other
+/// fields.
 fn check_field_formats(kind: &Kind, in_status: bool, object: &Value, errors: &mut Errors) {
     let all = kind.rules().field_formats().iter();
     let selected = all.filter(|(path, _)| path.starts_with("status.") == in_status);

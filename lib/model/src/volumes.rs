@@ -1,9 +1,10 @@
-//! Persistent volume names, annotations and finalizers shared by servers and nodes.
+//! The names, annotations and finalizers of persistent volumes that both servers and nodes use.
 //!
-//! A claim whose StorageClass has the provisioner [`LOCAL_PATH`] gets a directory on the node of its first pod. The
-//! controller creates the PersistentVolume with the [`LOCAL_PATH`] finalizer, and the node creates the directory on
-//! first mount. On deletion, only that node removes the finalizer, after it has deleted the directory. If either side
-//! crashes in between, the finalizer records the remaining work.
+//! If a claim's StorageClass has the provisioner [`LOCAL_PATH`], the claim is backed by a directory on the node that
+//! runs its first pod. The controller creates the PersistentVolume with the [`LOCAL_PATH`] finalizer, and the node
+//! creates the directory on first mount. When the volume is deleted, that node deletes the directory and then removes
+//! the finalizer. The controller removes the finalizer only if the Node object has been deleted. After a crash of the
+//! controller or the node, the finalizer therefore still shows that the directory has to be deleted.
 
 use std::borrow::Cow;
 
@@ -14,7 +15,8 @@ use sha2::{Digest, Sha256};
 pub const LOCAL_PATH: &str = "trireme.dev/local-path";
 /// Volume label whose value is the name of the node that holds the directory.
 pub const NODE_LABEL: &str = "trireme.dev/node";
-/// Node annotation with the root directory for local volumes. A node without it cannot provision any.
+/// The node annotation that holds the root directory for local volumes. A node without this annotation cannot provision
+/// local volumes.
 pub const DIRECTORY: &str = "trireme.dev/volumes";
 /// Volume annotation whose value is the name of the provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
@@ -50,8 +52,8 @@ pub fn digest(text: &str) -> String {
 
 const ATTACHMENT_PREFIX: &str = "csi-";
 
-/// Returns the VolumeAttachment name for a CSI volume and a node. It matches the name in Kubernetes, so that operators
-/// can find it.
+/// Returns the VolumeAttachment name for a CSI volume and a node. The name is computed in the same way as in
+/// Kubernetes, so that operators can find the object.
 pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     format!(
         "{ATTACHMENT_PREFIX}{}",
@@ -59,17 +61,18 @@ pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     )
 }
 
-/// Returns true if the name has the prefix of the VolumeAttachment names that the controller generates. Attachments
-/// with other names are managed by the clients that created them.
+/// Returns true if the name has the prefix that the controller uses for the VolumeAttachments that it creates. A
+/// VolumeAttachment with any other name is managed by the client that created it.
 pub fn is_attachment_name(name: &str) -> bool {
     name.starts_with(ATTACHMENT_PREFIX)
 }
 
-/// Returns a CSI volume's name in a node's `volumesInUse` and `volumesAttached`.
+/// Returns a CSI volume's name in the `volumesInUse` and `volumesAttached` lists of a Node's status.
 ///
-/// The two lists prevent detaching a volume that a pod uses. The node first adds the volume to `volumesInUse`, and
-/// mounts it once it is in both lists. Before detaching, the controller removes it from `volumesAttached` in the same
-/// status version that shows it as unused.
+/// The two lists prevent a volume from being detached while a pod uses it. The node first adds the volume to
+/// `volumesInUse`, and mounts the volume once both lists contain it. Before the controller detaches a volume, it
+/// removes the volume from `volumesAttached`. That update is based on the same version of the Node in which the
+/// controller saw that the volume was not in `volumesInUse`.
 pub fn status_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }

@@ -1,9 +1,9 @@
 //! Golden tests of the write path: each manifest yields the stored object or an error.
 //!
-//! A golden file holds cases. Each starts with `=== title`, followed by `--- manifest` (YAML to create) or `--- then`
-//! (YAML to update with). After each of these come `--- warned` (one warning per line, if any) and either `--- stored`
-//! (the stored object) or `--- refused` (code, reason, and one error per line). Manifests after a CRD may be of its
-//! kind.
+//! A golden file holds test cases. A case starts with `=== title`, followed by `--- manifest` (YAML to create) or `---
+//! then` (YAML to update with). Each YAML block is followed by `--- warned` (one warning per line, if there are any)
+//! and by either `--- stored` (the stored object) or `--- refused` (code, reason, and one error per line). After a
+//! manifest has created a CRD, later manifests in the same case may use the kind that the CRD defines.
 //!
 //! To regenerate the files, run `UPDATE_GOLDEN=1 cargo test -p trireme-model --test golden` and review the diff.
 
@@ -34,7 +34,7 @@ fn admit(
     })?;
     let mut warnings =
         schema::check_parsed(kind, &mut object, duplicates, FieldValidation::Strict)?;
-    // Kinds that share storage are converted to one version.
+    // If several API versions of a kind share the same storage, the object is converted to a single working version.
     let kind = &kind.working_version();
     object["apiVersion"] = kind.api_version().into();
     if kind.is_namespaced() && meta::namespace(&object).is_empty() {
@@ -130,7 +130,8 @@ fn run(text: &str) -> String {
                         .expect("the stored object passes the schema check");
                     assert_eq!(redefaulted, object, "{title}: defaults are not idempotent");
                     if kind == kinds::CUSTOM_RESOURCE_DEFINITION {
-                        // Remove the status, because a CRD without one counts as established and is served.
+                        // Remove the status, because a CRD without a status counts as established, so its kind is
+                        // served.
                         meta::map_mut(&mut redefaulted).remove("status");
                         let definition = ParsedCrd::read(&redefaulted).expect("a valid CRD");
                         table =

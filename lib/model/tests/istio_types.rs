@@ -36,7 +36,8 @@ fn assert_round_trip<S: Default + DeserializeOwned + Serialize + PartialEq + std
     assert_fields_kept(&object["spec"], &encoded["spec"], "spec");
 }
 
-/// Asserts that every field survives, except those with a default value. Durations may be formatted differently.
+/// Asserts that the round trip preserves every field, except fields that have their default value. Durations may be
+/// formatted differently.
 fn assert_fields_kept(before: &Value, after: &Value, path: &str) {
     match (before, after) {
         (Value::Object(before), Value::Object(after)) => {

@@ -144,7 +144,7 @@ fn stored_objects_survive_protobuf() {
         }
         let bytes = protobuf::encode(&object).expect("encodes");
         let mut decoded = protobuf::decode(&bytes).expect("decodes");
-        // Protobuf omits empty strings, so apply defaults to restore those that default to empty.
+        // Protobuf omits empty strings. Apply the defaults to restore the fields whose default is the empty string.
         defaults::apply(&kind, &mut decoded);
         assert_eq!(decoded, object);
     }

@@ -1,8 +1,10 @@
 //! Estimates the cost of compiling a regular expression, in one pass over the pattern.
 //!
-//! The `regex` crate limits the size of the compiled program, but only after it has built and case-folded every
-//! character class, and it does not account for the other patterns in the same object. One unit is the cost of one NFA
-//! state.
+//! The `regex` crate limits the size of the compiled program, but it applies the limit only after it has built and
+//! case-folded every character class. The limit also applies to each pattern separately, not to all the patterns in an
+//! API object together.
+//!
+//! One unit of cost is the cost of one NFA state.
 
 /// Fixed cost of building a matcher.
 const BASE: u64 = 200;
@@ -18,13 +20,15 @@ const MAX_STATES: u64 = 50_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
-    /// Estimated NFA states, with counted repetitions expanded. In the worst case, matching visits each for every byte.
+    /// The estimated number of NFA states, with counted repetitions expanded. In the worst case, matching visits every
+    /// state for every byte of input.
     pub states: u64,
     /// Cost of building character classes.
     pub classes: u64,
 }
 
-/// State counts of a group so far, and of its last element, which a repetition multiplies.
+/// The number of NFA states in a group so far, and the number in the group's last element. A following repetition such
+/// as `{3}` multiplies the states of the last element.
 #[derive(Default)]
 struct Group {
     states: u64,
@@ -123,7 +127,7 @@ impl Cost {
             };
             match &mut class {
                 Some(members) => {
-                    // ASCII members share one state.
+                    // All ASCII members of a class share one state.
                     *members += if states > 2 { states } else { 0 };
                     classes += if folds {
                         u64::from(highest) / FOLDED_PER_UNIT

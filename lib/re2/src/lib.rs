@@ -1,8 +1,8 @@
 //! Regular expressions with Go and RE2 syntax, as used in Kubernetes and Envoy configuration.
 //!
-//! Patterns are translated for the `regex` crate, whose syntax is almost the same. The differences are that in RE2,
-//! `\d`, `\s` and `\w` match ASCII only, a brace that does not start a repetition is a literal, and so is `[` inside a
-//! class.
+//! Patterns are translated for the `regex` crate, whose syntax is almost the same. RE2 differs in three ways: `\d`,
+//! `\s` and `\w` match only ASCII characters; a brace that does not start a repetition is a literal; and `[` inside a
+//! class is a literal.
 
 #![forbid(unsafe_code)]
 
@@ -16,15 +16,16 @@ pub use cost::Cost;
 /// length avoids the cost of parsing it.
 pub const MAX_PATTERN_BYTES: usize = 64 * 1024;
 
-/// Limit on [`Cost::classes`]: 500 Unicode classes, or 20 that are case-folded over all of Unicode.
+/// Limit on [`Cost::classes`]. It allows 500 Unicode classes, or 20 classes that require case folding of all Unicode
+/// code points.
 pub const MAX_CLASS_COST: u64 = 500_000;
 
 /// Maximum size of one compiled regular expression. The limit bounds total memory, because a cluster with 1,000 CRDs
 /// has thousands of regular expressions.
 const MAX_COMPILED_BYTES: usize = 1024 * 1024;
 
-/// Maximum compiled size of a regular expression in the proxy, which keeps a table of 1,000 routes within tens of
-/// megabytes. Validation of mesh resources applies the same limit.
+/// Maximum compiled size of a regular expression in the mesh proxy. The limit keeps a table of 1,000 routes within tens
+/// of megabytes. Validation of mesh resources applies the same limit.
 pub const MAX_PROXY_COMPILED_BYTES: usize = 256 * 1024;
 
 /// The reason that a pattern does not compile.
@@ -171,7 +172,8 @@ fn repetition(rest: &str) -> Option<&str> {
     is_valid.then_some(bounds)
 }
 
-/// Returns `:alpha:]` or `:^alpha:]`, given the text after an opening bracket inside a class.
+/// Returns the rest of a POSIX class, such as `:alpha:]` or `:^alpha:]`, if `rest` starts with it. `rest` is the text
+/// that follows a `[` inside a bracketed class.
 fn posix_class(rest: &str) -> Option<&str> {
     let name = rest.strip_prefix(':')?;
     let after = name.trim_start_matches(|it: char| it.is_ascii_lowercase() || it == '^');

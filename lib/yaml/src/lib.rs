@@ -1,15 +1,16 @@
 //! YAML parsing with resource limits: the workspace's only entry point to `serde_yaml_ng` (see `clippy.toml`).
 //!
-//! `serde_yaml_ng` loads a whole document before it checks the nesting depth, which takes time quadratic in the depth,
-//! and it expands aliases without a limit on their size. [`Checked::new`] first streams the input through the same
-//! parser and stops at the first exceeded limit. Because the parser is the same, brackets in strings, comments and block
-//! scalars never count, and no syntax can hide nesting from the check.
+//! `serde_yaml_ng` checks the nesting depth only after it has loaded a whole document, and loading takes time quadratic
+//! in the depth. It also expands aliases without a limit on their size. [`Checked::new`] therefore first streams the
+//! input through libyaml, the parser that `serde_yaml_ng` uses, and stops at the first exceeded limit. Because both use
+//! the same parser, brackets in strings, comments and block scalars never count as nesting, and no syntax can hide
+//! nesting from the check.
 //!
-//! In: text. Out: a deserializer, or a [`LimitError`] that names the limit and the line.
+//! The input is text. The result is a deserializer, or a [`LimitError`] that names the limit and the line.
 //!
 //! Invariant: parsing a [`Checked`] input takes time and memory linear in its length plus [`MAX_ALIAS_BYTES`].
 //!
-//! Non-goals: syntax errors, which the deserializer reports, and writing YAML.
+//! This crate does not report syntax errors (the deserializer does) and does not write YAML.
 
 mod libyaml;
 
@@ -24,8 +25,9 @@ use libyaml::{Event, EventKind, Parser};
 /// that any accepted YAML can be parsed again as JSON.
 pub const MAX_DEPTH: usize = 127;
 
-/// Maximum number of bytes that alias expansion may add, measured approximately as JSON. It exceeds the size of the
-/// largest stored object. A larger input may add as much as its own length.
+/// Maximum number of bytes that alias expansion may add, measured as the approximate size in JSON. The limit exceeds
+/// the size of the largest stored object. For an input that is longer than this limit, the limit is the length of the
+/// input.
 pub const MAX_ALIAS_BYTES: usize = 2 * 1024 * 1024;
 
 /// Limit on the sum of the nesting depths of all nodes, because libyaml's cost for a token grows with its depth. A CRD
@@ -34,10 +36,11 @@ pub const MAX_ALIAS_BYTES: usize = 2 * 1024 * 1024;
 pub const MAX_TOTAL_DEPTH: usize = 8_000_000;
 const MAX_TOTAL_DEPTH_PER_BYTE: usize = 8;
 
-/// Maximum number of `%TAG` directives. libyaml compares each with all earlier ones, and manifests do not use any.
+/// Maximum number of `%TAG` directives. libyaml compares each directive with all earlier directives, which takes
+/// quadratic time. Manifests do not use `%TAG` at all.
 pub const MAX_TAG_DIRECTIVES: usize = 64;
 
-/// Maximum length of a tag. A `%TAG` prefix is copied into every node that uses it.
+/// Maximum length of a tag. The limit is needed because a `%TAG` prefix is copied into every node that uses it.
 pub const MAX_TAG_BYTES: usize = 256;
 
 /// JSON bytes per node in addition to its content: quotes or brackets, and a separator.
@@ -120,8 +123,9 @@ fn check_directives(text: &str) -> Result<(), LimitError> {
 
 /// Renames the anchors and aliases before the byte offset `end` so that no anchor is defined twice.
 ///
-/// YAML allows redefinition, but `serde_yaml_ng` then resolves aliases to the *next* anchor's node. That yields wrong
-/// values, and an expansion other than the one that was measured.
+/// YAML allows an anchor to be redefined, but `serde_yaml_ng` then resolves the anchor's aliases to the node of the
+/// *next* anchor in the document. The aliases would have wrong values, and their expanded size would differ from the
+/// size that was checked against the limits.
 fn with_unique_anchors(text: &str, end: usize) -> String {
     let mut numbers = BTreeMap::new();
     let mut renamed = String::with_capacity(text.len());
@@ -137,7 +141,7 @@ fn with_unique_anchors(text: &str, end: usize) -> String {
             numbers.insert(name, number);
         }
         renamed.push_str(before);
-        // No anchor is named 0, so an unknown alias stays unknown.
+        // No anchor is renamed to 0, so an alias of an undefined anchor is still undefined after renaming.
         renamed.push_str(&numbers.get(name).unwrap_or(&0).to_string());
         copied = reference.name.end;
     }
@@ -152,7 +156,7 @@ struct Size {
     height: usize,
 }
 
-/// Tracks how much of each limit the parser events so far have used.
+/// Tracks how much of each limit has been used by the parser events seen so far.
 #[derive(Default)]
 struct Usage {
     input_bytes: usize,
@@ -219,7 +223,7 @@ impl Usage {
                 }
             }
             EventKind::Alias => {
-                // The deserializer reports an unknown anchor.
+                // An alias of an unknown anchor counts as an empty node. The deserializer reports the error later.
                 let size = match event.anchor.and_then(|name| self.anchors.get(&name)) {
                     Some(index) => self.sizes[*index].ok_or(Limit::RecursiveAlias)?,
                     None => node(0, 0),

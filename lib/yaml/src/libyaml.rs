@@ -1,4 +1,5 @@
-//! Safe, streaming access to libyaml, the parser inside `serde_yaml_ng`, which does not expose events.
+//! Safe, streaming access to libyaml, the parser that `serde_yaml_ng` uses. `serde_yaml_ng` itself does not expose
+//! parser events.
 
 use std::ffi::CStr;
 use std::marker::PhantomData;
@@ -31,7 +32,8 @@ pub struct Reference {
 }
 
 pub struct Parser<'a> {
-    /// Heap-allocated and only used through this pointer, because libyaml keeps a pointer to it.
+    /// The libyaml parser. It is heap-allocated and only accessed through this pointer, because libyaml stores the
+    /// parser's address.
     raw: *mut MaybeUninit<unsafe_libyaml::yaml_parser_t>,
     input: PhantomData<&'a str>,
 }
@@ -41,8 +43,8 @@ impl<'a> Parser<'a> {
         let raw = Box::into_raw(Box::new(
             MaybeUninit::<unsafe_libyaml::yaml_parser_t>::uninit(),
         ));
-        // SAFETY: `raw` is a valid allocation, which the first call initializes (it aborts rather than fails without
-        // memory). `text` outlives the parser.
+        // SAFETY: `raw` is a valid allocation, and `yaml_parser_initialize` initializes it. That call cannot return a
+        // failure, because it aborts the process if it runs out of memory. `text` outlives the parser.
         unsafe {
             let _ = unsafe_libyaml::yaml_parser_initialize(raw.cast());
             unsafe_libyaml::yaml_parser_set_encoding(

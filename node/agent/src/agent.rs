@@ -33,8 +33,8 @@ use trireme_image::{ImageStore, Registries};
 use trireme_network::dns::{self, Snapshot};
 use trireme_network::{Address, PodNetwork, PodNetworkConfig};
 
-/// Concurrent container starts per CPU. A start uses a few tens of milliseconds of CPU for fork, mounts and cgroups, so
-/// higher concurrency only slows all of them down.
+/// Maximum number of concurrent container starts per CPU. A start uses a few tens of milliseconds of CPU time for fork,
+/// mounts and cgroups, so higher concurrency only makes every start slower.
 const STARTS_PER_CPU: usize = 4;
 /// Time that tasks get to finish when the agent shuts down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,7 +46,8 @@ fn registries(config: &AgentConfig) -> Result<Registries, AgentError> {
     }
 }
 
-/// Moves the built-in images from the configuration into the image store, which frees their memory.
+/// Moves the built-in images from the configuration into the image store, so that they no longer have to be kept in
+/// memory.
 async fn import_builtin(config: &mut AgentConfig, images: &ImageStore) -> Result<(), AgentError> {
     for image in std::mem::take(&mut config.builtin_images) {
         let parsed =
@@ -236,8 +237,9 @@ pub(crate) async fn run(
     tracing::info!(node = context.config.name, listen = %context.config.listen, "node agent started");
     context.config.ready.notify_one();
 
-    // The event writer exits when the last reference to `context` is dropped, and every subsystem holds one. Each
-    // handle is therefore moved into the last task that uses it, except `pod_manager`, which is dropped at shutdown.
+    // The event writer exits when the last reference to `context` is dropped, and every subsystem holds such a
+    // reference. Each subsystem's handle is therefore moved into the last task that uses it, so that the handle is
+    // dropped when the task ends. The exception is `pod_manager`, which is dropped at shutdown.
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(event_writer.run());
     tasks.spawn(ipam::watch_pod_cidrs(

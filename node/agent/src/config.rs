@@ -36,7 +36,7 @@ pub struct AgentConfig {
     /// The API server addresses known at startup. The agent publishes every change of cluster membership on this
     /// channel.
     pub known_servers: watch::Sender<KnownServers>,
-    /// The cluster's CA bundle, used to verify API servers and clients of port 10250.
+    /// The cluster's CA bundle, used to verify API servers and the clients of the kubelet API (port 10250).
     pub trust: Arc<TrustStore>,
     /// Notified once the agent has started.
     pub ready: Arc<Notify>,
@@ -69,9 +69,10 @@ pub struct AgentConfig {
     pub taints: Vec<String>,
     /// Path of the container shim. Defaults to this binary.
     pub shim_binary: PathBuf,
-    /// Arguments that precede the shim's own: `["shim"]` for this binary.
+    /// The arguments that are passed to `shim_binary` before the shim's own arguments. They are `["shim"]` when the
+    /// shim is this binary.
     pub shim_args: Vec<String>,
-    /// Parent of every cgroup of this node, absolute: `/trireme/<name>`.
+    /// The absolute path of the cgroup that contains all other cgroups of this node: `/trireme/<name>`.
     pub cgroup_root: String,
     /// Images embedded in the binary.
     pub builtin_images: Vec<BuiltinImage>,

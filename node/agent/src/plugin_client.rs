@@ -12,8 +12,8 @@ use trireme_proto::registration::{InfoRequest, PluginInfo, RegistrationStatus};
 /// Timeout for calls that only query or register a driver.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A channel to a Unix socket. It connects through the directory's file descriptor, because the real path may exceed
-/// the socket address limit.
+/// A gRPC channel to a Unix socket. It connects through the file descriptor of the socket's directory, because the real
+/// path may exceed the length limit of a Unix socket address.
 pub(crate) struct Socket {
     pub channel: Channel,
     /// Keeps the directory open, because the channel's address refers to its file descriptor.

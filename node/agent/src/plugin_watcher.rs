@@ -18,9 +18,10 @@ use trireme_node_lifecycle::Report;
 
 /// Subdirectories of the kubelet directory that driver pods expect.
 const DIRECTORIES: [&str; 3] = ["plugins", "plugins_registry", "pods"];
-/// Poll interval for the registration directory, short compared with the start time of a driver pod.
+/// Poll interval for the registration directory. It is short compared with the time that a driver pod takes to start.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval for checking that a DRA driver is alive. A killed driver leaves its socket behind.
+/// Interval for checking that a DRA driver is alive. The existence of its socket is not enough, because a killed driver
+/// leaves the socket behind.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Limit on the number of sockets, far above the number of drivers on a node.
 const MAX_SOCKETS: usize = 100;
@@ -36,7 +37,7 @@ pub(crate) struct PluginWatcher {
     pub dra: Arc<DraManager>,
 }
 
-/// Identifies one socket file. A new socket at the same path belongs to another driver or to a restarted one.
+/// Identifies one socket file. A new socket at the same path belongs to a different driver or to a restarted driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SocketId {
     inode: u64,
@@ -109,7 +110,7 @@ fn sockets(directory: &Path) -> BTreeMap<PathBuf, SocketId> {
     found
 }
 
-/// Registers the driver at a socket and notifies it of the result.
+/// Registers the driver that listens on `socket`, and notifies the driver of the result.
 async fn register(watcher: &PluginWatcher, socket: &Path) -> Result<RegisteredDriver, String> {
     let registered = query_driver(watcher, socket).await;
     let outcome = match &registered {
@@ -255,7 +256,7 @@ impl Plugins {
     }
 }
 
-/// Discovers drivers and publishes them to the API server until `shutdown`.
+/// Discovers drivers and reports them to the API server, until `shutdown`.
 pub(crate) async fn run(watcher: Arc<PluginWatcher>, shutdown: CancellationToken) {
     let directory = watcher.context.config.data.join("plugins_registry");
     let mut plugins = Plugins::default();

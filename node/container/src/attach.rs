@@ -41,8 +41,9 @@ pub(crate) fn frame(kind: u8, data: &[u8]) -> Vec<u8> {
 
 /// A client attached to a container's standard streams. Dropping the handle detaches.
 pub struct AttachHandle {
-    /// `None` if the container has no stdin. With `stdinOnce` and no TTY, shutting down or dropping the writer makes
-    /// the shim close the container's stdin. Otherwise it detaches the client.
+    /// The container's stdin, or `None` if the container has no stdin. If the container has `stdinOnce` and no TTY,
+    /// shutting down or dropping this writer makes the shim close the container's stdin. In all other cases, doing so
+    /// detaches the client.
     pub stdin: Option<Writer>,
     pub stdout: Option<Reader>,
     /// `None` if the container has a TTY.
@@ -160,7 +161,8 @@ async fn pump_input(
             },
             count = input => match count {
                 Ok(count) if count > 0 => frame(FRAME_STDIN, &buffer[..count]),
-                // Detach on EOF. The container's stdin stays open, so nothing else would end the session.
+                // Detach when the client's input reaches EOF. The container's stdin stays open in this mode, so nothing
+                // else would end the session.
                 _ if !closes_stdin => return,
                 _ => {
                     stdin = None;

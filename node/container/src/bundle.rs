@@ -43,8 +43,8 @@ const READONLY_PATHS: &[&str] = &[
 ];
 
 /// Returns true if a volume mounted at `/dev`, such as the host's `/dev`, already contains device nodes. libcontainer
-/// would fail to create them again, so it creates them in a temporary mount over the volume, which is unmounted before
-/// the entrypoint starts.
+/// fails if the nodes that it creates already exist. In that case, a temporary mount covers the volume while
+/// libcontainer creates the nodes, and is unmounted before the entrypoint starts.
 pub(crate) fn dev_volume_has_nodes(spec: &ContainerSpec, binds: &[Option<PathBuf>]) -> bool {
     let mut volumes = spec.mounts.iter().zip(binds);
     volumes.any(|(mount, bind)| {
@@ -68,8 +68,9 @@ pub(crate) fn config(
     let standard = standard_mounts(spec.privileged).into_iter();
     let (cover, mut mounts): (Vec<Value>, Vec<Value>) = standard.partition(is_cover);
     mounts.extend(cgroup_v1_mounts(spec));
-    // `mknod` is not permitted in a user namespace, so libcontainer bind-mounts host devices instead, but only under
-    // their host names. It also creates no nodes outside `/dev`. Bind-mount the devices in these two cases explicitly.
+    // Two kinds of device need an explicit bind mount. The first is a device that has a different path in a container
+    // with a user namespace: `mknod` is not permitted there, and libcontainer's fallback bind-mounts a host device only
+    // at its host path. The second is a device outside `/dev`, where libcontainer creates no nodes.
     let needs_bind = |device: &&Device| {
         let has_userns = spec.namespaces.users.is_some();
         (has_userns && device.host_path != device.container_path)
@@ -86,7 +87,7 @@ pub(crate) fn config(
         mounts.retain(|m| m["destination"] != json!(mount.destination));
         mounts.push(mount_entry(mount, bind.as_deref()));
     }
-    // Mount devices after the volumes, which would otherwise hide them.
+    // Mount the devices after the volumes, because a volume that is mounted later would hide the devices below it.
     let is_free = |device: &&&Device| {
         let mut volume_mounts = spec.mounts.iter();
         !volume_mounts.any(|mount| mount.destination == device.container_path)
@@ -193,15 +194,17 @@ pub(crate) fn process(
         },
         "oomScoreAdj": spec.oom_score_adj,
     });
-    // Omit the field unless it is true. If it is present at all, libcontainer loads the seccomp filter only after
-    // dropping the capability that loading would require.
+    // Omit `noNewPrivileges` unless it is true. If the field is present, even as false, libcontainer drops capabilities
+    // before it loads the seccomp filter. Without `no_new_privs`, loading the filter requires one of the dropped
+    // capabilities.
     if spec.no_new_privileges {
         process["noNewPrivileges"] = true.into();
     }
     if let Some(profile) = &spec.app_armor {
         process["apparmorProfile"] = profile.as_str().into();
     }
-    // libcontainer ignores this label and passes it to the shim's executor, which applies it.
+    // libcontainer does not apply this label itself. It passes the label to the shim's executor, and the executor
+    // applies it.
     if let Some(label) = &spec.selinux.process {
         process["selinuxLabel"] = label.as_str().into();
     }
@@ -263,7 +266,8 @@ fn standard_mounts(privileged: bool) -> Vec<Value> {
         json!({"destination": "/sys", "type": "sysfs", "source": "sysfs",
                        "options": system}),
     );
-    // On cgroup v1, libcontainer ignores `ro`, so `cgroup_v1_mounts` is used instead.
+    // On cgroup v1, libcontainer ignores the `ro` option of the cgroup mount, so the mounts from `cgroup_v1_mounts` are
+    // used instead.
     if hierarchy::is_unified() {
         mounts.push(json!({"destination": "/sys/fs/cgroup", "type": "cgroup",
                            "source": "cgroup", "options": system}));

@@ -50,8 +50,9 @@ pub struct Stats {
 
 /// The kernel's default CFS period.
 const CPU_PERIOD_US: u64 = 100_000;
-/// Maximum number of attempts to remove a cgroup. An exiting process keeps its cgroup busy briefly after it is reaped
-/// (under 20 ms observed), so a cgroup that is still busy after 200 attempts, 5 ms apart, has leaked a process.
+/// Maximum number of attempts to remove a cgroup. A cgroup stays busy for a short time after its last process has been
+/// reaped (under 20 ms in observations). If a cgroup is still busy after 200 attempts, 5 ms apart, a process is still
+/// running in it.
 const MAX_REMOVE_ATTEMPTS: u32 = 200;
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum depth to traverse in cgroups that a container created itself.
@@ -190,9 +191,9 @@ impl Cgroup {
         }
     }
 
-    /// On cgroup v2, sets `memory.oom.group` so that an OOM kill terminates every process in the cgroup. Use it for
-    /// containers, whose main process may not notice that a child was killed. Do not use it for pods, where it would
-    /// also kill containers that are within their limits.
+    /// On cgroup v2, sets `memory.oom.group` so that an OOM kill terminates every process in the cgroup. Use this for
+    /// container cgroups, because a container's main process may not notice that a child process was killed. Do not use
+    /// it for pod cgroups, because an OOM kill would then also terminate containers that are within their limits.
     pub(crate) fn enable_oom_group_kill(&self) {
         if is_unified() {
             // The file does not exist before Linux 4.19 or without the memory controller.
@@ -247,8 +248,9 @@ impl Cgroup {
 
     fn apply_v1(&self, limits: &Limits) -> Result<(), ContainerError> {
         if let Some(bytes) = limits.memory_bytes {
-            // The `memsw` file does not exist if swap accounting is disabled. Its limit must never be below the memory
-            // limit, so the valid write order depends on the previous values. Write it both before and after.
+            // The `memsw` file does not exist if swap accounting is disabled. The `memsw` limit must never be below the
+            // memory limit, so the valid order of the two writes depends on whether the limit increases or decreases.
+            // To cover both cases, write the `memsw` limit before and after the memory limit.
             let swap = || self.write("memory", "memory.memsw.limit_in_bytes", &bytes.to_string());
             let _ = swap();
             self.write("memory", "memory.limit_in_bytes", &bytes.to_string())?;
@@ -268,7 +270,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// On cgroup v2, restricts device access to `rules`. On v1, libcontainer does this.
+    /// On cgroup v2, restricts device access to `rules`. On cgroup v1, libcontainer restricts device access.
     pub(crate) fn restrict_devices(&self, rules: &[DeviceRule]) -> Result<(), ContainerError> {
         match layout() {
             Layout::Unified(root) => devices::restrict(&self.directory_in(root), rules)

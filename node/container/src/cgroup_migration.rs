@@ -1,9 +1,10 @@
-//! Speeds up cgroup migration by keeping the kernel's migration path warm.
+//! Speeds up moving processes between cgroups (cgroup migration) with a warm-up of no-op migrations.
 //!
-//! Moving a process between cgroups waits for every CPU to synchronize (an RCU grace period). That takes 5 to 20 ms
-//! after an idle period, but almost no time shortly after another migration. A container start performs three
-//! migrations with gaps between them. While starts are expected, the agent therefore moves itself into its own cgroup
-//! every few milliseconds. This changes nothing, but spares the real migrations the wait.
+//! A migration waits for every CPU to synchronize (an RCU grace period). The wait takes 5 to 20 ms after an idle
+//! period, but almost no time shortly after another migration. A container start performs three migrations, with idle
+//! gaps between them. While container starts are expected, the agent therefore moves itself every few milliseconds into
+//! the cgroup that it is already in. These no-op migrations change nothing, but the real migrations then do not have to
+//! wait.
 
 use std::fs;
 use std::fs::{File, OpenOptions};
@@ -15,7 +16,8 @@ use crate::runtime::Runtime;
 
 /// Interval between no-op migrations, short enough that the kernel does not return to its idle state.
 const WARMUP_INTERVAL: Duration = Duration::from_millis(3);
-/// How long to keep the path warm after a pod or container begins to start. Later migrations are merely slower.
+/// How long the no-op migrations continue after a pod or container begins to start. Migrations after this time still
+/// work, but are slower.
 const WARMUP_DURATION: Duration = Duration::from_millis(100);
 
 impl Runtime {
@@ -30,7 +32,7 @@ impl Runtime {
             let mut own = open_own_cgroup_procs();
             while runtime.is_warmup_active() {
                 if let Some(group) = &mut own {
-                    // Ignore errors, because a rejected write also keeps the migration path warm.
+                    // Ignore errors, because a rejected write has the same warm-up effect as a successful write.
                     let _ = group.write_all(b"0");
                 }
                 std::thread::sleep(WARMUP_INTERVAL);

@@ -36,8 +36,8 @@ impl Runtime {
         Ok(read_json::<PodSandbox>(&file)?.map(|sandbox| sandbox.spec.limits))
     }
 
-    /// Updates the pod-level limits, leaving unset fields unchanged. They must never be lower than the limits of the
-    /// pod's containers.
+    /// Updates the pod-level limits, leaving unset fields unchanged. The pod-level limits must never be lower than the
+    /// limits of the pod's containers.
     pub fn resize_sandbox(&self, pod_uid: &str, limits: &Limits) -> Result<(), ContainerError> {
         let file = self.pod_directory(pod_uid).join(SANDBOX_FILE);
         let Some(mut sandbox) = read_json::<PodSandbox>(&file)? else {

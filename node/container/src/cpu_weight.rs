@@ -1,8 +1,8 @@
 //! CPU weights of the QoS cgroups. Under contention, BestEffort pods get almost no CPU, and all other pods get CPU in
 //! proportion to their requests.
 //!
-//! Guaranteed pods are siblings of the Burstable and BestEffort cgroups, so each of those two must weigh as much as its
-//! pods combined.
+//! The cgroups of Guaranteed pods are siblings of the Burstable and BestEffort cgroups, and compete with them for CPU.
+//! The weight of each of these two QoS cgroups must therefore equal the combined weight of the pods in it.
 
 use std::sync::{Mutex, PoisonError};
 

@@ -48,8 +48,8 @@ impl DeviceRule {
     }
 }
 
-/// Returns the rules that every container gets: `mknod` (but not open) for any device, plus access to the harmless
-/// memory devices and terminals.
+/// Returns the rules that every container gets. They allow creating any device node with `mknod` (but not opening it),
+/// and using terminals and harmless devices such as `/dev/null`.
 pub(crate) fn default_rules() -> Vec<DeviceRule> {
     use DeviceKind::{Block, Character};
     let mut rules = vec![

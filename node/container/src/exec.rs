@@ -76,8 +76,8 @@ impl Terminal {
     }
 }
 
-/// A running exec. Its streams may be taken out and moved elsewhere; the
-/// handle itself must live until `wait` returns, or the process is killed.
+/// A running exec. Its streams may be moved out of the handle. The handle itself must live until `wait` returns,
+/// because dropping it kills the process.
 pub struct ExecHandle {
     /// `None` if the spec did not request stdin. Dropping the writer closes stdin.
     pub stdin: Option<Writer>,

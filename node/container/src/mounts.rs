@@ -77,8 +77,9 @@ fn unescape_path(text: &str) -> PathBuf {
 }
 
 /// Makes `directory` a shared mount, so that submounts propagate in both directions between the host and containers.
-/// Does nothing if it is already on a shared mount, as is the default with systemd. Otherwise it bind-mounts the
-/// directory onto itself. That would hide existing submounts, so it fails if there are any.
+/// Does nothing if the directory is already on a shared mount, which is the default with systemd. Otherwise,
+/// bind-mounts the directory onto itself. The bind mount would hide existing submounts, so the function fails if the
+/// directory has any.
 pub fn share(directory: &Path) -> io::Result<()> {
     let directory = directory.canonicalize()?;
     let containing = containing_mount(&directory)?;
@@ -117,7 +118,8 @@ pub fn unshare(directory: &Path) -> io::Result<()> {
 /// mounted in the tree, so that the mounted file system's data is never deleted.
 pub fn remove_tree(directory: &Path) -> io::Result<()> {
     let remove = || {
-        // The kernel lists mounts by canonical path. If the last component is a symlink, it is deleted, not followed.
+        // Canonicalize the path, because the kernel lists mounts by canonical path. Leave the last component
+        // unresolved: if it is a symlink, the link is deleted and not its target.
         let canonical = match directory.parent().zip(directory.file_name()) {
             Some((parent, name)) if directory.is_absolute() => parent.canonicalize()?.join(name),
             _ => directory.canonicalize()?,
@@ -147,8 +149,9 @@ fn containing_mount(path: &Path) -> io::Result<MountPoint> {
         .ok_or_else(|| io::Error::other("the path is not on any mount visible to this process"))
 }
 
-/// Rejects a volume that is not on a shared mount. Its submounts would not propagate to the host, so a CSI driver would
-/// appear to work while its volumes stayed empty.
+/// Rejects a volume that is not on a shared mount. Mounts that the container creates inside such a volume would not
+/// propagate to the host. A CSI driver would then appear to work, but pods would see empty directories instead of the
+/// driver's volumes.
 pub(crate) fn require_shared(path: &Path) -> Result<(), ContainerError> {
     let containing = containing_mount(path).map_err(|e| {
         ContainerError::create(format!(

@@ -98,12 +98,14 @@ fn mount_with_fsopen(
     )
 }
 
-/// Sets a directory option by descriptor (Linux 6.13), or else by its `/proc/self/fd` path, because string options are
-/// limited to 255 bytes.
+/// Sets an overlay option that names a directory. Passes the directory's file descriptor (Linux 6.13 and later), or
+/// else the descriptor's `/proc/self/fd` path. The real path is not used, because string options are limited to 255
+/// bytes.
 fn set_directory(context: &OwnedFd, key: &str, directory: &File) -> Result<(), rustix::io::Errno> {
     match rustix::mount::fsconfig_set_fd(context.as_fd(), key, directory.as_fd()) {
         Ok(()) => Ok(()),
-        // The kernel is older than 6.5. Fail early, because it would accept any string option and log an error later.
+        // The kernel is older than 6.5. Do not fall back to a string option, because such a kernel accepts any string
+        // at this point and logs an error later.
         Err(error @ rustix::io::Errno::OPNOTSUPP) => Err(error),
         Err(_) => rustix::mount::fsconfig_set_string(context.as_fd(), key, fd_path(directory)),
     }

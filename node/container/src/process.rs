@@ -31,12 +31,14 @@ impl ProcessIdentity {
             return None;
         }
         let descriptor = pidfd_open(self.pid)?;
-        // The pidfd was opened before this check, so a matching start time proves that it refers to the right process.
+        // The pidfd was opened before this check, so a matching start time proves that the pidfd refers to the right
+        // process.
         (start_ticks(self.pid)? == self.start_ticks).then_some(descriptor)
     }
 
-    /// Returns true if any thread of the process is still running. The main thread can be a zombie long before the
-    /// others exit, and a thread that is blocked on disk I/O keeps the process's files open.
+    /// Returns true if any thread of the process is still running. Checking the main thread is not enough: it can
+    /// become a zombie long before the other threads exit, and a thread that is blocked on disk I/O keeps the process's
+    /// files open.
     pub fn is_alive(&self) -> bool {
         stat(self.pid).is_some_and(|stat| {
             let has_exited = matches!(stat.state, 'Z' | 'X') && stat.threads <= 1;

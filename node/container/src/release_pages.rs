@@ -4,9 +4,9 @@ use std::ffi::{c_int, c_void};
 
 use libc::{dl_phdr_info, size_t};
 
-/// Releases the read-only pages of the binary and its shared libraries. Most are only used at startup, but would count
-/// towards RSS until the host comes under memory pressure. They stay in the page cache, so any page that is needed
-/// again is faulted back in within microseconds.
+/// Releases the read-only pages of the binary and its shared libraries. Most of these pages are used only at startup,
+/// but they would count towards RSS until the host comes under memory pressure. The pages stay in the page cache, so
+/// any page that is needed again is faulted back in within microseconds.
 pub fn release_code_pages() {
     // SAFETY: `unmap` has the required callback signature and ignores the data pointer.
     unsafe { libc::dl_iterate_phdr(Some(unmap), std::ptr::null_mut()) };

@@ -198,8 +198,9 @@ impl Runtime {
         command
     }
 
-    /// Creates the container and starts its entrypoint. On error, only the log file remains. Cancelling the future does
-    /// not stop the start: the container then appears in `list` and is watched as usual.
+    /// Creates the container and starts its entrypoint. On error, everything except the container's log file is
+    /// removed. Cancelling the future does not stop the start: the container then appears in `list` and is watched as
+    /// usual.
     pub fn create_and_start<'a>(
         &'a self,
         spec: &'a ContainerSpec,
@@ -247,12 +248,13 @@ impl Runtime {
         let log_path = directory.join(SHIM_LOG);
         let log =
             fs::File::create(&log_path).map_err(|e| ContainerError::io("create", &log_path, e))?;
-        // The shim inherits this lock, which lets a restarted agent detect the shim before it has written `shim.json`.
+        // The shim inherits this file lock. A restarted agent can therefore detect a running shim even if the shim has
+        // not written `shim.json` yet.
         log.lock()
             .map_err(|e| ContainerError::io("lock", &log_path, e))?;
         let path = directory.display().to_string();
-        // Register before spawning. The shim writes its state file before it replies, so another task may already call
-        // `wait` or `kill`.
+        // Register the exit watcher before spawning the shim. The shim writes its state file before it replies, so
+        // another task may see the container and call `wait` or `kill` before this function returns.
         let sender = self.register_exit_watcher(&spec.id);
         let child = self
             .shim_command(

@@ -37,8 +37,8 @@ pub struct SandboxSpec {
     pub host_ipc: bool,
     pub host_pid: bool,
     pub share_process_namespace: bool,
-    /// The pod's sysctls. The sandbox sets those of the IPC and UTS namespaces (`kernel.shm*`, `kernel.msg*`,
-    /// `kernel.sem`, `fs.mqueue.*`), and each container sets `net.*`.
+    /// The pod's sysctls. The sandbox sets the sysctls of the IPC and UTS namespaces (`kernel.shm*`, `kernel.msg*`,
+    /// `kernel.sem`, `fs.mqueue.*`), and each container sets the `net.*` sysctls.
     pub sysctls: BTreeMap<String, String>,
     /// First host UID and GID of the pod's user namespace mapping, or `None` if the pod uses the host's user namespace.
     #[serde(default)]
@@ -79,8 +79,8 @@ impl PodSandbox {
         }
     }
 
-    /// Returns the network namespace owned by the pod's user namespace, if it has one. The pod's network must be set up
-    /// there.
+    /// If the pod has a user namespace, returns the network namespace that the user namespace owns. The pod's network
+    /// must be set up in that network namespace.
     pub fn network(&self) -> Option<PathBuf> {
         let users = self.users.as_ref()?;
         Some(users.namespace.with_file_name("net"))
@@ -123,7 +123,8 @@ impl Runtime {
                     .unwrap_or_else(|e| {
                         Err(ContainerError::shim(uid, "creating the pod sandbox", e))
                     });
-            // Start the warm-up only now, because its first migration would block the creation of the pod cgroup.
+            // Start the cgroup migration warm-up only after the sandbox has been created, because the warm-up's first
+            // migration would block the creation of the pod cgroup.
             self.warm_cgroup_migration();
             created
         })
@@ -145,8 +146,8 @@ impl Runtime {
         })
     }
 
-    /// Returns every sandbox recorded on this node. If `is_intact` is false for one, it predates a reboot and the
-    /// caller should remove it.
+    /// Returns every sandbox recorded on this node. A sandbox for which `is_intact` returns false was created before a
+    /// reboot, and the caller should remove it.
     pub fn sandboxes(&self) -> Result<Vec<PodSandbox>, ContainerError> {
         let root = self.config().state_dir.join(PODS_DIR);
         let entries = match fs::read_dir(&root) {
@@ -189,8 +190,8 @@ impl Runtime {
         });
         match created {
             Ok(sandbox) => Ok(sandbox),
-            // Also clean up if only the state file could not be written, for example on a full disk, so that a retry
-            // starts from scratch.
+            // Clean up after any failure, so that a retry starts from scratch. This includes the case in which only
+            // writing the state file failed, for example on a full disk.
             Err(error) => {
                 if let Err(cleanup) = self.remove_sandbox_blocking(&spec.pod_uid) {
                     tracing::warn!(pod = spec.pod_uid, %cleanup, "failed to clean up a partially created pod sandbox");
@@ -355,8 +356,8 @@ impl PodSandbox {
     }
 }
 
-/// Returns true if `path` is on a file system of type `magic`. This detects unmounted mount points, which report the
-/// underlying file system.
+/// Returns true if `path` is on a file system of type `magic`. Used to detect that a mount has disappeared, because the
+/// path then reports the type of the underlying file system.
 fn has_fs_type(path: &Path, magic: FsType) -> bool {
     statfs(path).is_ok_and(|found| found.filesystem_type() == magic)
 }

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use crate::error::ContainerError;
 use crate::spec::Seccomp;
 
-/// Restricted syscalls, by the capability that allows them. A syscall listed under several capabilities needs only one
-/// of them. Those under the empty name are always denied.
+/// Restricted syscalls, grouped by the capability that allows them. A syscall listed under several capabilities needs
+/// only one of those capabilities. The syscalls listed under the empty string are always denied.
 const RESTRICTED_SYSCALLS: &[(&str, &[&str])] = &[
     // Keyrings, page migration and io_uring are not namespaced. Most of the other syscalls are obsolete.
     (

@@ -1,5 +1,5 @@
-//! SELinux labels for container processes and mounts. These are applied here because libcontainer does not label
-//! processes, and would apply the mount label to file systems that do not support it.
+//! SELinux labels for container processes and mounts. This module applies the labels itself, because libcontainer does
+//! not label processes and would apply the mount label to file systems that do not support labeling.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -17,8 +17,8 @@ const PROC_ROOT_INODE: u64 = 1;
 const MQUEUE_MAGIC: FsWord = 0x1980_0202;
 const MQUEUE_PATH: &str = "/dev/mqueue";
 
-/// Sets the SELinux label for this process's next `execve`. `/proc` is already the container's at this point, so the
-/// path is verified to keep a mount there from intercepting the write.
+/// Sets the SELinux label for this process's next `execve`. At this point `/proc` is already the container's `/proc`,
+/// so the path is verified first. Otherwise, a volume mounted on that path could intercept the write.
 pub(crate) fn set_exec_label(label: &str) -> io::Result<()> {
     let proc = directory("/proc")?;
     if rustix::fs::fstatfs(&proc)?.f_type != PROC_SUPER_MAGIC
@@ -31,8 +31,8 @@ pub(crate) fn set_exec_label(label: &str) -> io::Result<()> {
     File::from(file).write_all(label.as_bytes())
 }
 
-/// Labels the pod's `/dev/mqueue` while the container's init process waits to be started. The kernel mounts it together
-/// with the IPC namespace, so it does not accept mount options.
+/// Labels the pod's `/dev/mqueue` while the container's init process waits to be started. The label cannot be passed as
+/// a mount option, because the kernel mounts the mqueue file system when it creates the IPC namespace.
 pub(crate) fn label_mqueue(spec: &ContainerSpec, pid: i32) -> Result<(), ContainerError> {
     let mut volumes = spec.mounts.iter();
     let is_pod_mqueue = spec.namespaces.ipc.is_some()

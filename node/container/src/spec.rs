@@ -52,7 +52,7 @@ pub struct ContainerSpec {
     pub tty: bool,
     #[serde(default)]
     pub stdin: bool,
-    /// Closes stdin permanently when the first attached client closes its side.
+    /// If true, the container's stdin is closed permanently when the first attached client closes its own stdin.
     #[serde(default)]
     pub stdin_once: bool,
     /// True for `procMount: Unmasked`.
@@ -101,7 +101,7 @@ pub struct Namespaces {
     pub uts: Option<PathBuf>,
     #[serde(default)]
     pub pid: PidNamespace,
-    /// The pod's user namespace, if it has one. It then owns the other namespaces.
+    /// The pod's user namespace, if the pod has one. The user namespace owns the pod's other namespaces.
     #[serde(default)]
     pub users: Option<Users>,
 }
@@ -135,8 +135,8 @@ pub struct User {
     pub supplemental_gids: Vec<u32>,
 }
 
-/// Capabilities to add to and drop from [`DEFAULT_CAPABILITIES`]. Names are case-insensitive, may omit the `CAP_`
-/// prefix, and include `ALL`.
+/// Capabilities to add to and drop from [`DEFAULT_CAPABILITIES`]. Names are case-insensitive and may omit the `CAP_`
+/// prefix. The name `ALL` stands for every capability.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
     #[serde(default)]
@@ -186,8 +186,8 @@ pub enum Propagation {
     #[default]
     None,
     HostToContainer,
-    /// Mounts made by the container propagate to the host and persist after it exits. The source must be on a shared
-    /// mount: see [`crate::share`].
+    /// Mounts made by the container propagate to the host and persist after the container exits. The source must be on
+    /// a shared mount: see [`crate::share`].
     Bidirectional,
 }
 
@@ -225,7 +225,8 @@ pub struct Device {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSpec {
-    /// Path of the current log file. Rotated files are named `path.1` (newest) to `path.N-1`.
+    /// Path of the current log file. Rotated files get a numeric suffix, from `.1` (newest) up to `max_files - 1`
+    /// (oldest).
     pub path: PathBuf,
     #[serde(default = "LogSpec::default_max_bytes")]
     pub max_bytes: u64,

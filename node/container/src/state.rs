@@ -17,7 +17,7 @@ pub(crate) const SPEC_FILE: &str = "spec.json";
 pub(crate) const STATE_FILE: &str = "state.json";
 pub(crate) const EXIT_FILE: &str = "exit.json";
 pub(crate) const SHIM_FILE: &str = "shim.json";
-/// The shim's stderr. The file is locked for as long as the shim has it open.
+/// The file that receives the shim's stderr. The file stays locked for as long as the shim has it open.
 pub(crate) const SHIM_LOG: &str = "shim.log";
 pub(crate) const ATTACH_SOCKET: &str = "attach.sock";
 

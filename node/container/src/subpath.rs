@@ -1,5 +1,5 @@
-//! Safe resolution of a volume's `subPath`. Symlinks in the volume, which the container may have created, cannot lead
-//! outside it (CVE-2017-1002101).
+//! Safe resolution of a volume's `subPath`. The container may have created symlinks in the volume, so resolution never
+//! follows a symlink out of the volume (CVE-2017-1002101).
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -18,7 +18,8 @@ pub(crate) fn clone_or_create(
     owner: Option<u32>,
 ) -> Result<OwnedFd, ContainerError> {
     let invalid = |cause: &dyn std::fmt::Display| subpath_error(volume, sub_path, cause);
-    // Like the kubelet, give new directories the volume's mode. Non-root pods depend on being able to write to them.
+    // Like the kubelet, give new directories the same mode as the volume. Non-root pods need this mode to be able to
+    // write to the new directories.
     let mode = rustix::fs::stat(volume)
         .map(|status| Mode::from_raw_mode(status.st_mode & 0o3777))
         .map_err(|e| invalid(&e))?;
@@ -58,7 +59,8 @@ fn clone_tree(from: impl AsFd, path: impl rustix::path::Arg) -> Result<OwnedFd, 
     )
 }
 
-/// Attaches a detached mount at `target`, which is created as a file or directory to match.
+/// Attaches a detached mount at `target`. `target` is created as a file or a directory, matching the type of the
+/// mount's root.
 pub(crate) fn attach(tree: &OwnedFd, target: &Path) -> Result<(), ContainerError> {
     let failed = |e: rustix::io::Errno| ContainerError::io("mount at", target, e);
     let status = rustix::fs::fstat(tree).map_err(failed)?;

@@ -18,8 +18,8 @@ use crate::state::{
 
 /// Exit code reported if the container's real exit status was lost.
 pub(crate) const LOST_EXIT_CODE: i32 = 255;
-/// Interval for polling a starting shim that a previous agent spawned. The shim writes `shim.json` within milliseconds,
-/// but notifies only the agent that spawned it.
+/// Polling interval for a shim that was spawned by a previous agent and is still starting. The shim writes `shim.json`
+/// within milliseconds, but it notifies only the agent that spawned it, so the current agent has to poll.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(crate) enum ShimProcess {
@@ -76,8 +76,8 @@ pub(crate) async fn shim_was_started(directory: &Path, timeout: Duration) -> boo
     }
 }
 
-/// Returns the exit status that the shim recorded. If there is none, kills the container's remaining processes and
-/// records it as lost.
+/// Returns the exit status that the shim recorded. If the shim recorded none, kills the container's remaining processes
+/// and records the exit status as lost.
 pub(crate) fn read_exit(directory: &Path, spec: &ContainerSpec) -> Exit {
     let path = directory.join(EXIT_FILE);
     match read_json::<Exit>(&path) {

@@ -49,8 +49,8 @@ pub(crate) fn import(
     name: Option<&Reference>,
 ) -> Result<Vec<Imported>, ImageError> {
     let extracted = ExtractedArchive::new(store, archive)?;
-    // Many archives contain both formats. Prefer the OCI index, which has more information, unless it lacks image
-    // names.
+    // Many archives contain both an OCI index and a Docker `manifest.json`. Prefer the OCI index, which has more
+    // information, unless the index lacks image names.
     let docker = extracted.document("manifest.json")?;
     if let Some(bytes) = extracted.document("index.json")?
         && (docker.is_none() || extracted.all_entries_named(&bytes)?)
@@ -106,7 +106,8 @@ impl<'a> ExtractedArchive<'a> {
         }
     }
 
-    /// Opens a file of the archive. Symlinks, which older `docker save` versions write, cannot escape it.
+    /// Opens a file in the archive. Older `docker save` versions write symlinks, which are followed but cannot escape
+    /// the archive.
     fn file(&self, name: &str) -> Result<File, ImageError> {
         match unpack::open_in_root(&self.root, name) {
             Ok(Some(file)) => Ok(file),

@@ -1,5 +1,5 @@
-//! Content-addressed blob store for manifests, image configs and compressed layers in their original form. It is used
-//! by stores that push and export images. Nodes do not need it.
+//! Content-addressed blob store for manifests, image configs and compressed layers in their original form. Only image
+//! stores that push and export images use a blob store. The image store of a node does not need one.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -47,7 +47,8 @@ impl Blobs {
         self.path(digest).is_file()
     }
 
-    /// Moves a complete file, whose content has `digest`, into the store. It must be on the same file system.
+    /// Moves a complete file, whose content has `digest`, into the store. The file must be on the same file system as
+    /// the store.
     pub fn commit(&self, file: &Path, digest: &str) -> Result<(), ImageError> {
         let target = self.path(digest);
         File::open(file)
@@ -67,8 +68,9 @@ impl Blobs {
         Ok(digest)
     }
 
-    /// Stores a layer from an archive and returns its descriptor. If `pack` is true, an uncompressed layer is gzipped
-    /// first, which is only valid if no manifest references its digest.
+    /// Stores a layer from an archive and returns its descriptor. If `compress` is true, an uncompressed layer is
+    /// gzipped first. Compression changes the layer's digest, so it is only valid if no manifest references the
+    /// original digest.
     pub fn store_layer(
         &self,
         layer: File,
@@ -133,8 +135,8 @@ impl Blobs {
         Ok(freed)
     }
 
-    /// Takes the shared store lock. It is held while adding an image, so that its blobs are not pruned before the image
-    /// is tagged.
+    /// Takes the store lock in shared mode. The caller holds the lock while it adds an image, so that the image's blobs
+    /// are not pruned before the image is tagged.
     pub fn lock_shared(&self) -> Result<File, ImageError> {
         self.lock(FlockOperation::LockShared)
     }

@@ -139,18 +139,18 @@ struct Builder<'a> {
     context: Root,
     ignore_rules: Arc<IgnoreRules>,
     stages: Vec<Stage<'a>>,
-    /// Values of the predefined `ARG`s and of those before the first `FROM`.
+    /// Values of the predefined `ARG`s and of the `ARG`s declared before the first `FROM`.
     globals: BTreeMap<String, String>,
     /// Names of the `--build-arg` values that an `ARG` has used.
     used_args: BTreeSet<String>,
     /// Completed stages, by index.
     built: BTreeMap<usize, Draft>,
-    /// `SOURCE_DATE_EPOCH`: file modification times are clamped to this value.
+    /// The value of `SOURCE_DATE_EPOCH`. Later file modification times are clamped to this value.
     source_date_epoch: Option<u64>,
 }
 
 impl ImageStore {
-    /// Builds and tags an image. The store must be one that retains blobs.
+    /// Builds and tags an image. The store must be configured to retain blobs.
     pub fn build<'a>(
         &'a self,
         options: &'a BuildOptions,

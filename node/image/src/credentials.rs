@@ -75,7 +75,7 @@ impl PullSecrets {
     }
 
     fn add_auths(&mut self, auths: BTreeMap<String, DockerAuth>) -> Result<(), ImageError> {
-        // Longer paths are more specific, so they are tried first.
+        // Try the entries with longer registry paths first, because they are more specific.
         let mut list: Vec<(String, DockerAuth)> = auths.into_iter().collect();
         list.sort_by_key(|(key, _)| std::cmp::Reverse(key.len()));
         for (key, auth) in list {

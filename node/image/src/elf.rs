@@ -137,7 +137,8 @@ fn headers(bytes: &[u8]) -> Option<Headers> {
     Some(found)
 }
 
-/// Parses the dynamic linker's cache into paths by library name. Returns an empty map if it is invalid.
+/// Parses the dynamic linker's cache into a map from library name to paths. Returns an empty map if the cache is
+/// invalid.
 fn read_cache(bytes: &[u8]) -> BTreeMap<String, Vec<PathBuf>> {
     let mut found: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
     let start = bytes
@@ -167,8 +168,9 @@ pub(crate) struct Dependency {
     pub bytes: Vec<u8>,
 }
 
-/// Returns the binary's contents, together with its interpreter and all direct and indirect shared libraries. Each
-/// keeps the path at which it was found, with the content of its symlink target. A static binary has no dependencies.
+/// Returns the binary's contents, together with its interpreter and all of its direct and indirect shared libraries.
+/// Each dependency keeps the path at which it was found. If that path is a symlink, the content is read from the
+/// symlink's target. A static binary has no dependencies.
 ///
 /// # Errors
 /// Fails if the file is not a 64-bit ELF binary or a library cannot be found.

@@ -10,7 +10,7 @@ pub enum ImageError {
     /// The repository, tag or digest does not exist in the registry.
     #[error("failed to pull image {reference:?}: not found: {cause}")]
     NotFound { reference: String, cause: String },
-    /// The registry requires credentials, or rejected those that were sent.
+    /// The registry requires credentials, or it rejected the credentials that were sent.
     #[error("failed to pull image {reference:?}: pull access denied: {cause}")]
     Denied { reference: String, cause: String },
     /// The registry was unreachable or returned an unexpected response.
@@ -44,7 +44,8 @@ pub enum ImageError {
     InvalidImage { reference: String, cause: String },
     #[error("image {reference:?} is not on this node")]
     Absent { reference: String },
-    /// Another process pruned a layer after it was unpacked but before its image was recorded.
+    /// Another process pruned a layer after the layer was unpacked but before the image that uses it was recorded in
+    /// the index.
     #[error("layer {layer} was removed while its image was being added; try again")]
     LayerRemoved { layer: String },
     /// The store has only the image's unpacked layers, or lacks some of its blobs.

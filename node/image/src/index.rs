@@ -1,5 +1,5 @@
-//! The store's image index, `images.json`, which lists the images and their names. Each process reloads it when another
-//! process has changed it, and a file lock serializes writers.
+//! The store's image index, `images.json`, which lists the images and their names. Each process reloads the index when
+//! another process has changed it, and a file lock serializes writers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -65,7 +65,7 @@ pub(crate) struct IndexFile {
     cached: Mutex<CachedIndex>,
 }
 
-/// A read guard for the current index. It blocks changes from this process while it is held.
+/// A read guard for the current index. While the guard is held, this process cannot change the index.
 pub(crate) struct IndexGuard<'a>(MutexGuard<'a, CachedIndex>);
 
 impl std::ops::Deref for IndexGuard<'_> {

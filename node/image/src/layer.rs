@@ -29,7 +29,7 @@ pub(crate) struct Layers {
     staging: StagingDir,
     /// Per-layer locks, so that concurrent pulls unpack a layer only once.
     locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// Reference counts of the layers that in-progress pulls use. Garbage collection skips them.
+    /// Reference counts of the layers that are in use by pulls in progress. Garbage collection skips these layers.
     pinned: Mutex<BTreeMap<String, usize>>,
 }
 
@@ -90,8 +90,9 @@ impl Layers {
         self.directory(digest).join(CONTENT)
     }
 
-    /// Returns the OverlayFS lower directories, base layer first. OverlayFS rejects duplicates, so only the topmost
-    /// occurrence of a layer is kept, which has the same effect.
+    /// Returns the OverlayFS lower directories, base layer first. OverlayFS rejects duplicate directories, so only the
+    /// topmost occurrence of a repeated layer is kept. Dropping the lower occurrences does not change the merged file
+    /// system.
     pub fn stack<'a>(&self, digests: impl DoubleEndedIterator<Item = &'a String>) -> Vec<PathBuf> {
         let mut seen = BTreeSet::new();
         let topmost = digests.rev().filter(|digest| seen.insert(*digest));
@@ -166,7 +167,7 @@ impl Layers {
 
     /// Commits a fully staged layer to the store.
     fn commit(&self, building: &Path, digest: &str) -> Result<(), ImageError> {
-        // Sync all of the layer's files with one `syncfs`, then publish it by renaming.
+        // Sync all of the layer's files with one `syncfs` call, then publish the layer by renaming its directory.
         let handle = File::open(building).map_err(|e| ImageError::io("open", building, e))?;
         rustix::fs::syncfs(&handle).map_err(|e| ImageError::io("sync", building, e))?;
         let target = self.directory(digest);
@@ -209,8 +210,8 @@ impl Layers {
             .collect())
     }
 
-    /// Moves a layer to a temporary path, unless a pull in this process has pinned it. Returns that path, which the
-    /// caller deletes, and the layer's size.
+    /// Moves a layer to a temporary path, unless a pull in this process has pinned the layer. Returns the temporary
+    /// path and the layer's size. The caller must delete the temporary path.
     pub fn move_for_deletion(&self, digest: &str) -> Result<Option<(PathBuf, u64)>, ImageError> {
         let trash = self.temporary("removed");
         let size_bytes = self.size_bytes(digest).unwrap_or(0);

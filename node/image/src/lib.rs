@@ -1,5 +1,5 @@
 //! Container images: pulls them from registries or builds them from Dockerfiles, unpacks them into layer directories
-//! that all containers share, and garbage-collects unused ones.
+//! that all containers share, and garbage-collects unused images.
 //!
 //! **Input:** an image reference from a pod spec, pull secret credentials, and a k3s-format `registries.yaml`; for
 //! [builds](BuildOptions), a build context. **Output:** an [`Image`] with its OverlayFS layer directories (base layer
@@ -8,13 +8,13 @@
 //! Invariants:
 //! - A layer directory appears atomically: it is unpacked in a staging directory, synced, and renamed.
 //! - The digest of every blob and layer is verified against the manifest.
-//! - Unpacking never writes outside its directory, whatever the archive contains.
+//! - Unpacking never writes outside the target directory, whatever the archive contains.
 //! - Concurrent pulls of a layer download it once.
-//! - Several processes can share a store. An image that any of them has named is complete.
+//! - Several processes can share a store. An image is complete before any process records a name for it.
 //!
 //! Out of scope: pull policies and backoff, which the agent handles, and mounting (see `trireme-container`).
 
-// One test reads the CPU time of its thread through libc.
+// Unsafe code is allowed in tests, because one test reads the CPU time of its thread through libc.
 #![cfg_attr(not(test), forbid(unsafe_code))]
 
 mod archive;

@@ -1,5 +1,5 @@
-//! Builds an image layer from a host binary and its shared libraries. Built-in images use this, so they need neither a
-//! registry nor a static build.
+//! Builds an image layer from a host binary and its shared libraries. The built-in images are created this way, so they
+//! need neither a registry nor a statically linked binary.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -41,8 +41,9 @@ fn header(kind: EntryType, mode: u32) -> Header {
     header
 }
 
-/// Builds a layer that contains the binary at the absolute path `target`, links to it for each of `aliases` in the same
-/// directory, its interpreter and libraries, `/tmp`, the system CA bundle, and a user with the given name and UID.
+/// Builds a layer that contains the binary at the absolute path `target`. For each of `aliases`, the same directory
+/// gets a link to the binary. The layer also contains the binary's interpreter and libraries, `/tmp`, the system CA
+/// bundle, and a user with the given name and UID.
 ///
 /// # Errors
 /// Fails if the binary is unreadable or not ELF, or if one of its libraries is missing.
@@ -56,8 +57,8 @@ pub fn program_layer(
 }
 
 impl ProgramLayer {
-    /// Builds a layer like [`program_layer`], and adds those of `tools` that exist on this host to `/bin`, plus the
-    /// given `links`.
+    /// Builds a layer like [`program_layer`]. Also adds the given `links`, and copies each of `tools` that exists on
+    /// this host to `/bin`.
     ///
     /// # Errors
     /// Fails if the binary is unreadable or not ELF, or if one of its libraries is missing.

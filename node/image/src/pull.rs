@@ -138,7 +138,8 @@ fn candidates(
     list
 }
 
-/// Combines the failures of all endpoints. The last one, from the registry itself, determines the error kind.
+/// Combines the failures of all endpoints into one error. The last failure, which comes from the upstream registry
+/// rather than a mirror, determines the error kind.
 fn pull_error(reference: &Reference, failures: &[RegistryError]) -> ImageError {
     let cause = failures
         .iter()
@@ -270,7 +271,7 @@ pub(crate) async fn fetch_layers(
     progress.begin(total);
     let session = Arc::new(remote.session);
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_DOWNLOADS));
-    // Dropping this future drops the set, which aborts downloads in progress.
+    // Dropping this future drops the `JoinSet`, which aborts the downloads in progress.
     let mut tasks = JoinSet::new();
     for (descriptor, diff_id) in remote
         .manifest

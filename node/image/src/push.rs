@@ -23,7 +23,7 @@ use crate::store::ImageStore;
 const CHUNK_BYTES: usize = 128 * 1024;
 
 impl ImageStore {
-    /// Pushes an image to the registry in its reference and returns the manifest digest. Blobs that the registry
+    /// Pushes an image to the registry that `reference` names, and returns the manifest digest. Blobs that the registry
     /// already has are skipped.
     pub fn push<'a>(
         &'a self,

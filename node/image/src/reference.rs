@@ -37,7 +37,7 @@ impl Reference {
             }
             None => (text, None),
         };
-        // A colon after the last slash starts the tag. A colon before it starts a port.
+        // A colon after the last slash starts the tag. A colon before the last slash starts the registry port.
         let (name, tag) = match rest.rfind(':') {
             Some(colon) if !rest[colon..].contains('/') => {
                 (&rest[..colon], Some(rest[colon + 1..].to_string()))
@@ -137,8 +137,8 @@ fn is_registry(text: &str) -> bool {
         })
 }
 
-/// Returns true for a valid repository path: slash-separated components of lowercase alphanumerics, joined by `.`, `_`,
-/// `__` or dashes.
+/// Returns true for a valid repository path. The path consists of slash-separated components. Within a component, runs
+/// of lowercase letters and digits may be joined by `.`, `_`, `__` or dashes.
 fn is_repository(text: &str) -> bool {
     !text.is_empty()
         && text.split('/').all(|part| {

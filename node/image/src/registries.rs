@@ -88,8 +88,8 @@ struct FileTls {
 }
 
 impl Registries {
-    /// Loads the file and the certificates that it references. A missing file is an error, because it was configured
-    /// explicitly.
+    /// Loads `registries.yaml` and the certificates that it references. A missing file is an error, because the user
+    /// configured its path explicitly.
     pub fn load(path: &Path) -> Result<Self, ImageError> {
         let text = fs::read_to_string(path).map_err(|e| ImageError::Registries {
             path: path.to_path_buf(),

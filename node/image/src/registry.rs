@@ -24,13 +24,13 @@ const MAX_MANIFEST_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_ERROR_BODY_BYTES: u64 = 64 * 1024;
 const MAX_TOKEN_BYTES: u64 = 1024 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A transfer fails if no bytes arrive for this long.
+/// A transfer fails if no bytes arrive within this timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum attempts for a download that is interrupted or gets a server error.
 const MAX_ATTEMPTS: u32 = 3;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 
-/// An error response from a registry, or a failure to reach it.
+/// An error response from a registry, or a failure to reach the registry.
 #[derive(Debug, Clone)]
 pub(crate) struct RegistryError {
     pub kind: RegistryErrorKind,
@@ -104,7 +104,8 @@ impl Session {
             .connect_timeout(CONNECT_TIMEOUT)
             .read_timeout(IDLE_TIMEOUT);
         if endpoint.url.starts_with("http://") {
-            // Skip the system CA bundle, so that plain HTTP registries work on hosts that have none.
+            // Do not load the system CA bundle, so that plain HTTP registries also work on hosts that have no CA
+            // bundle.
             builder = builder.tls_certs_only(std::iter::empty());
         }
         if host.insecure_skip_verify {
@@ -165,8 +166,9 @@ impl Session {
         Ok((bytes, media_type))
     }
 
-    /// Returns a tag's digest from a HEAD request, which does not count against pull rate limits. On an error status it
-    /// returns `None` and leaves the diagnosis to the GET, whose response has an error body.
+    /// Returns a tag's digest from a HEAD request, which does not count against pull rate limits. Returns `None` on an
+    /// error status, because a HEAD response has no body that explains the error. The GET request that follows reports
+    /// the error instead.
     pub async fn digest(&self, version: &str) -> Result<Option<String>, RegistryError> {
         let url = self.url("manifests", version)?;
         let response = self
@@ -194,7 +196,8 @@ impl Session {
         target: &std::path::Path,
         progress: &PullProgress,
     ) -> Result<(), RegistryError> {
-        // Track the high-water mark, so that retried bytes do not count as progress twice.
+        // Track the highest offset reached so far, so that bytes downloaded again in a retry are not counted twice in
+        // the progress.
         let mut high_water = 0;
         let mut reached = |bytes: u64| {
             progress.advance(bytes.saturating_sub(high_water));
@@ -376,7 +379,8 @@ impl Session {
         let service = parameter("service").unwrap_or_default();
         let request = match &self.credential {
             Some(Credential::Identity(refresh_token)) => {
-                // Form encoding is the same as query string encoding.
+                // Build the form body with the URL query serializer, because form encoding is the same as query string
+                // encoding.
                 let mut form = url.clone();
                 form.query_pairs_mut()
                     .clear()

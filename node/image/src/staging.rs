@@ -1,5 +1,5 @@
-//! Per-process staging directories. The node agent and the `trireme image` commands can share a store, so each keeps
-//! its incomplete work in a private directory that is locked while the process lives.
+//! Per-process staging directories. The node agent and the `trireme image` commands can share a store, so each process
+//! keeps its incomplete work in a private directory. The directory stays locked while the process is running.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,7 +20,8 @@ impl StagingDir {
     pub fn new(parent: &Path) -> io::Result<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         fs::create_dir_all(parent)?;
-        // Lock the parent, because the new directory would look abandoned until it is locked itself.
+        // Lock the parent directory. Otherwise another process could treat the new directory as abandoned in the moment
+        // between its creation and its locking.
         let _parent_lock = flock_exclusive(parent)?;
         loop {
             let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -30,14 +31,15 @@ impl StagingDir {
                     let lock = flock_exclusive(&path)?;
                     return Ok(StagingDir { path, _lock: lock });
                 }
-                // The name was left behind by an earlier process with the same PID.
+                // An earlier process with the same PID left a directory with this name. Try the next number.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Claims the directories that exited processes left in `parent`. They are removed when the result is dropped.
+    /// Claims the directories in `parent` that were left behind by processes that have exited. Each directory is
+    /// removed when its returned `StagingDir` is dropped.
     pub fn abandoned(parent: &Path) -> io::Result<Vec<Self>> {
         if !parent.exists() {
             return Ok(Vec::new());
@@ -71,7 +73,8 @@ impl Drop for StagingDir {
     }
 }
 
-/// Takes an exclusive `flock` on a directory, blocking until it is available. Dropping the returned file releases it.
+/// Takes an exclusive `flock` on a directory, blocking until the lock is available. Dropping the returned file releases
+/// the lock.
 pub(crate) fn flock_exclusive(directory: &Path) -> io::Result<File> {
     let handle = File::open(directory)?;
     loop {

@@ -48,13 +48,14 @@ pub(crate) struct Inner {
     pub root: PathBuf,
     pub registries: Registries,
     pub layers: Arc<Layers>,
-    /// The blob store. It exists only in stores that build, push and export images.
+    /// The blob store. It is present only in image stores that build, push and export images.
     pub blobs: Option<Blobs>,
     index: IndexFile,
 }
 
 const TEMPORARY_DIR: &str = "unfinished";
-/// Maximum pull attempts if another process concurrently removes the image's layers. Even one retry is rare.
+/// Maximum number of pull attempts. A pull is retried if another process removes the image's layers while the pull is
+/// in progress. Even one retry is rare.
 const MAX_PULL_ATTEMPTS: u32 = 3;
 
 impl ImageStore {
@@ -156,8 +157,8 @@ impl ImageStore {
         secrets: &PullSecrets,
         progress: &PullProgress,
     ) -> Result<Image, ImageError> {
-        // A store that retains blobs may have an image but lack some of its blobs, so never treat the local image as up
-        // to date.
+        // A store that retains blobs may have an image but lack some of the image's blobs. In such a store, never treat
+        // the local image as up to date.
         let local = self
             .get(&key(parsed))?
             .filter(|_| self.inner.blobs.is_none());
@@ -194,8 +195,8 @@ impl ImageStore {
         )
     }
 
-    /// Imports a single-layer image from an uncompressed tar archive. If this takes the last name of an older image,
-    /// the next `collect` removes that image once it is unused.
+    /// Imports a single-layer image from an uncompressed tar archive. If `reference` was the only name of an older
+    /// image, `collect` removes the older image once it is unused.
     pub fn import_builtin<'a>(
         &'a self,
         reference: &'a str,
@@ -232,8 +233,8 @@ impl ImageStore {
         })
     }
 
-    /// Imports a `docker save` or OCI layout tar archive, which may be compressed, and returns its images. `name` names
-    /// the image of a single-image archive.
+    /// Imports a `docker save` or OCI layout tar archive, which may be compressed, and returns its images. If `name` is
+    /// set, the archive must contain a single image, which gets that name.
     pub fn import_archive<'a>(
         &'a self,
         archive: &'a Path,
@@ -269,7 +270,8 @@ impl ImageStore {
         })
     }
 
-    /// Adds an image, with all of its tags, from another store on this host. Its files are hard-linked.
+    /// Adds an image, with all of its tags, from another store on this host. The image's files are hard-linked instead
+    /// of copied.
     pub fn share<'a>(
         &'a self,
         other: &'a ImageStore,
@@ -314,7 +316,8 @@ impl ImageStore {
         Ok(list)
     }
 
-    /// Removes a name or, given an ID, all of an image's names. The next `collect` removes unused layers.
+    /// Removes one image name. If `reference` is an image ID, removes all names of that image. The next `collect`
+    /// removes the unused layers.
     pub fn remove(&self, reference: &str) -> Result<(), ImageError> {
         let absent = || ImageError::Absent {
             reference: reference.to_string(),
@@ -344,8 +347,8 @@ impl ImageStore {
     }
 
     /// Garbage-collects images that are neither in `used` (names or IDs) nor manually imported, and layers that belong
-    /// to no image. Layer directories in `used_layers` are kept for their containers even if no image refers to them.
-    /// Returns the number of bytes freed.
+    /// to no image. The layer directories in `used_layers` are kept even if no image refers to them, because containers
+    /// still use them. Returns the number of bytes freed.
     pub fn collect<'a>(
         &'a self,
         used: &'a BTreeSet<String>,
@@ -413,7 +416,7 @@ impl ImageStore {
         let store = self.clone();
         blocking("garbage", move || {
             let layers = &store.inner.layers;
-            // Move the layers out of the store under the lock, and delete them after releasing it.
+            // Move the layers out of the store while holding the lock, and delete them after releasing the lock.
             let trash = store.change(|index| {
                 let retained_ids: BTreeSet<String> = index
                     .images

@@ -2,7 +2,7 @@
 //! get `trusted.overlay.opaque`.
 //!
 //! The archive is untrusted. Every path is resolved with `openat2` and `RESOLVE_IN_ROOT`, so neither `..` nor a symlink
-//! from an earlier entry can escape the directory, and the last component is never followed.
+//! created by an earlier entry can escape the directory. A symlink in the last path component is never followed.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -64,9 +64,10 @@ pub(crate) fn unpack(tar: impl Read, root: &Path, layer: &str) -> Result<u64, Im
 struct Unpacker {
     root: OwnedFd,
     layer: String,
-    /// Cached parent directory of the previous entry, which most entries share.
+    /// The cached parent directory of the previous entry. Most entries have the same parent as the entry before them.
     parent: Option<(PathBuf, OwnedFd)>,
-    /// Directory modification times. They are set last, because creating entries changes them.
+    /// Directory modification times. They are set last, because creating a file in a directory changes the directory's
+    /// modification time.
     times: BTreeMap<PathBuf, u64>,
     bytes: u64,
 }
@@ -440,7 +441,8 @@ fn clear(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     }
 }
 
-/// Creates a whiteout that hides `name` in lower layers. An entry of this layer with that name is kept.
+/// Creates a whiteout that hides `name` in lower layers. If this layer already has an entry with that name, the entry
+/// is kept.
 fn whiteout(parent: &OwnedFd, name: &str) -> io::Result<()> {
     match rustix::fs::mknodat(
         parent,
@@ -471,7 +473,8 @@ fn set_time(parent: &OwnedFd, name: &OsStr, modified_s: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a regular file under `root`, resolving symlinks as if `root` were `/`. Returns `None` if it is a whiteout.
+/// Opens a regular file under `root`, resolving symlinks as if `root` were `/`. Returns `None` if the file is a
+/// whiteout.
 pub(crate) fn open_in_root(root: &Path, name: &str) -> io::Result<Option<File>> {
     let directory = open_directory(root)?;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;

@@ -179,7 +179,7 @@ async fn builds_layers_and_reuses_cache() {
     let other = other.build(&options, &executor).await.expect("built");
     assert_eq!(other.id, image.id);
 
-    // Only the instructions from the changed one onwards are executed again.
+    // Only the changed instruction and the instructions after it are executed again.
     executor.events();
     fixture.write("Dockerfile", DOCKERFILE.replace("7:8", "7:9"));
     let changed = fixture.build("app:1", &executor).await.expect("built");
@@ -219,7 +219,7 @@ async fn run_changes_become_a_layer() {
             "[\"again\"] X=1 Y=1 /"
         ]
     );
-    // Both commands produced the same layer, which is stacked only once.
+    // Both commands produced the same layer, which appears only once in the image's layer stack.
     assert_eq!(image.layers.len(), 2);
     assert!(find(&image, "it").is_file());
     assert!(!image.layers[1].join("proc").exists());
@@ -332,7 +332,7 @@ async fn built_images_can_be_pushed_exported_and_shared() {
     let reference = format!("docker://{name}");
     run(Command::new("skopeo").args(["inspect", "--tls-verify=false", &reference]));
 
-    // When an image is built on a pulled base, the base's layer blobs are pushed unchanged.
+    // When an image is built on a pulled base image, the layer blobs of the base image are pushed unchanged.
     fixture.write("Dockerfile", format!("FROM {name}\nCOPY file /second"));
     let next = format!("{}/team/app:2", registry.address);
     let options = fixture.options(&next);

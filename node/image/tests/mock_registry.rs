@@ -271,7 +271,7 @@ async fn digest_and_size_mismatches_are_rejected() {
         .await
         .expect_err("the pull should fail");
     assert!(matches!(error, ImageError::Digest { .. }), "{error}");
-    // Each open store has its own staging directory there.
+    // Each open store has its own staging directory under `unfinished`.
     let left = std::fs::read_dir(root.path().join("unfinished"))
         .expect("list")
         .flat_map(|server_address| {

@@ -358,7 +358,7 @@ async fn builtin_images_need_no_registry() {
         std::fs::read(image.layers[0].join("hello")).expect("file"),
         b"hello"
     );
-    // A newer image takes over the name. The old one is collected once it is unused.
+    // A newer image takes over the name. The old image is garbage-collected once it is unused.
     let mut newer = tar::Builder::new(Vec::new());
     header.set_size(6);
     newer

@@ -48,7 +48,7 @@ pub enum StopReason {
     PostStart,
     /// The pod sandbox was lost.
     SandboxLost,
-    /// The image in the pod spec differs from the running one.
+    /// The image in the pod spec differs from the image that the container is running.
     ImageChanged,
     /// A resize requires a container restart.
     Resized,
@@ -98,7 +98,7 @@ impl EventRecord {
     }
 }
 
-/// An action for the agent to start. Its result, if any, is a [`crate::Report`].
+/// An action for the agent to start. The agent delivers the action's result, if it has one, as a [`crate::Report`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Allocates the devices that the pod's containers request. Result: `DevicesAllocated` or `DeviceAllocationFailed`.
@@ -123,7 +123,8 @@ pub enum Action {
     Start {
         /// The container name.
         container: String,
-        /// The attempt number, starting at 0. The logs of attempts older than the previous one may be removed.
+        /// The attempt number, starting at 0. The logs of all attempts except this one and the previous one may be
+        /// removed.
         attempt: u32,
         /// The image reference from the pod spec.
         image: String,
@@ -156,10 +157,12 @@ pub enum Action {
     Resize {
         /// Names and attempts of the containers that are resized without a restart.
         containers: Vec<(String, u32)>,
-        /// True if no other container still needs its old resources, so the pod cgroup gets its final limits.
+        /// True if no other container is still running with its resources from before the resize, so the pod cgroup can
+        /// get its final limits.
         last: bool,
     },
-    /// State change only: marks the container as stopping. Later plans contain the individual steps.
+    /// Marks the container as stopping. This only changes the pod's runtime state. Later plans contain the individual
+    /// steps that stop the container.
     Stop {
         /// The container name.
         container: String,
@@ -182,7 +185,7 @@ pub enum Action {
         /// Seconds until `SIGKILL` follows.
         grace_s: u64,
     },
-    /// State change only: marks the pod as terminating, optionally with its final phase.
+    /// Marks the pod as terminating, and optionally sets its final phase. This only changes the pod's runtime state.
     Terminate {
         /// Grace period in seconds before all containers are killed.
         grace_s: u64,
@@ -200,10 +203,11 @@ pub enum Action {
     CleanUp,
     /// Records an event. No result.
     Event(EventRecord),
-    /// State change only: all containers have stopped for `RestartAllContainers`, and the pod starts again from its
-    /// first init container.
+    /// Records that all containers have stopped for `RestartAllContainers`, so that the pod starts again from its first
+    /// init container. This only changes the pod's runtime state.
     RestartAll,
-    /// State change only: the `BackOff` event for this restart delay was recorded.
+    /// Notes that the `BackOff` event for the current restart delay was recorded. This only changes the pod's runtime
+    /// state.
     BackOffReported {
         /// The container name.
         container: String,

@@ -1,4 +1,5 @@
-//! Kubelet admission: checks that a pod bound to this node fits, since the scheduler may have used stale data.
+//! Kubelet admission: checks that a pod bound to this node fits on the node. The check is needed because the scheduler
+//! may have used stale data.
 
 use crate::runtime::Outcome;
 use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm, Pod};
@@ -21,8 +22,9 @@ pub(crate) fn amount(
     Quantity::parse(&pod_list?.get(name)?.0).ok()
 }
 
-/// Returns a pod's effective requests: the larger of the sum of app containers and sidecars, and the largest init
-/// container plus the sidecars that start before it.
+/// Returns a pod's effective requests, which are the larger of two values. The first is the sum over all app containers
+/// and sidecars. The second is the peak during initialization: the highest total of one init container plus the
+/// sidecars that start before it.
 pub fn requests(pod: &Pod) -> Requests {
     let Some(spec) = &pod.spec else {
         return Requests::default();
@@ -57,7 +59,7 @@ pub fn requests(pod: &Pod) -> Requests {
     }
     let total = spec.containers.iter().map(requests_of).fold(sidecars, add);
     let mut total = max(total, peak);
-    // Pod-level requests replace the sum.
+    // Pod-level requests replace the total computed from the containers.
     let pod_level = spec.resources.as_ref().and_then(|it| it.requests.as_ref());
     if let Some(cpu) = amount(pod_level, "cpu") {
         total.cpu_milli = cpu.milli();
@@ -155,7 +157,7 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
     Ok(())
 }
 
-/// Returns a pod's host ports as protocol, host IP (empty for all) and port number.
+/// Returns a pod's host ports as tuples of protocol, host IP and port number. An empty host IP means all addresses.
 fn host_ports(pod: &Pod) -> impl Iterator<Item = (&str, &str, i32)> {
     let containers = pod.spec.iter().flat_map(|spec| {
         let init = spec.init_containers.iter().flatten();

@@ -9,13 +9,15 @@ pub const INITIAL_S: u32 = 10;
 pub const MAX_S: u32 = 300;
 /// The backoff resets after a container has run for this many seconds, twice the maximum backoff.
 pub const RESET_S: i64 = 600;
-/// How long `ErrImagePull` is shown before it becomes `ImagePullBackOff`. This is about one kubelet sync, long enough
-/// to see in `kubectl get pods -w`.
+/// How long the status shows `ErrImagePull` before the reason becomes `ImagePullBackOff`. This is about as long as one
+/// kubelet sync takes, and long enough for the error to appear in `kubectl get pods -w`.
 pub const PULL_ERROR_SHOWN_S: i64 = 2;
-/// Initial backoff for retrying volumes, the sandbox or an invalid container configuration. It doubles each time.
+/// Initial backoff for retrying volume setup, sandbox creation or an invalid container configuration. The backoff
+/// doubles after each failure.
 pub const RETRY_INITIAL_MS: i64 = 500;
-/// Maximum backoff for retrying volumes, the sandbox or an invalid container configuration. A change to a ConfigMap or
-/// Secret triggers an immediate retry, so this matters only for causes that are not watched.
+/// Maximum backoff for retrying volume setup, sandbox creation or an invalid container configuration. A change to a
+/// ConfigMap or Secret triggers an immediate retry, so the backoff matters only if the agent does not watch the cause
+/// of the failure.
 pub const RETRY_MAX_MS: i64 = 20_000;
 
 /// Adds seconds to a timestamp, saturating on overflow.
@@ -40,7 +42,8 @@ pub struct BackOff {
 }
 
 impl BackOff {
-    /// Returns when a container that exited at `finished` may restart, or `None` for immediately.
+    /// Returns the time at which a container that exited at `finished` may restart, or `None` if it may restart
+    /// immediately.
     pub fn until(state: Option<&BackOff>, finished: Timestamp) -> Option<Timestamp> {
         let state = state?;
         if finished.duration_since(state.updated).as_secs() > RESET_S {
@@ -64,13 +67,13 @@ impl BackOff {
     }
 }
 
-/// Returns the backoff in seconds after this many consecutive failed pulls.
+/// Returns the backoff in seconds after `failures` consecutive failed pulls.
 pub fn pull_delay_s(failures: u32) -> i64 {
     let doublings = failures.saturating_sub(1).min(5);
     i64::from(INITIAL_S.saturating_mul(1 << doublings).min(MAX_S))
 }
 
-/// Returns the backoff in milliseconds after this many consecutive failures of volume setup, sandbox creation or
+/// Returns the backoff in milliseconds after `failures` consecutive failures of volume setup, sandbox creation or
 /// container configuration.
 pub fn retry_delay_ms(failures: u32) -> i64 {
     let doublings = failures.saturating_sub(1).min(10);

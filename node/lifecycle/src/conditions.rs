@@ -115,7 +115,8 @@ fn initialized(phase: &str, containers: &[SpecContainer], runtime: &PodRuntime) 
     if phase == "Succeeded" {
         return ConditionState(true, "PodCompleted", String::new());
     }
-    // Init containers do not run again while the application runs.
+    // Once an app container has started in this sandbox, the pod counts as initialized, because init containers do not
+    // run again while the application runs.
     let app_ran = containers.iter().any(|found| {
         let record = runtime.container(&found.container.name);
         found.class == ContainerClass::App

@@ -52,7 +52,7 @@ pub enum VolumeModeError {
 }
 
 impl CsiVolume {
-    /// Builds the volume from a PersistentVolume. Returns `None` if it is not a CSI volume.
+    /// Builds the volume from a PersistentVolume. Returns `None` if the PersistentVolume has no CSI source.
     pub fn persistent(volume: &PersistentVolume, read_only: bool) -> Option<CsiVolume> {
         let spec = volume.spec.as_ref()?;
         let source = spec.csi.as_ref()?;
@@ -129,8 +129,8 @@ impl CsiVolume {
         !self.inline && driver.is_none_or(|driver| driver.attach_required != Some(false))
     }
 
-    /// Returns the CSI name of the volume's first access mode. `single_node_multi_writer` is true if the driver has
-    /// that capability.
+    /// Returns the CSI name of the volume's first access mode. `single_node_multi_writer` is true if the driver has the
+    /// `SINGLE_NODE_MULTI_WRITER` capability.
     pub fn access_mode(&self, single_node_multi_writer: bool) -> &'static str {
         match (
             self.access_modes.first().map(String::as_str),
@@ -144,7 +144,8 @@ impl CsiVolume {
         }
     }
 
-    /// Returns true if the node applies `fsGroup` to the volume, provided that the driver does not do so itself.
+    /// Returns true if the node should apply `fsGroup` to the volume. The result is only relevant if the CSI driver
+    /// does not apply `fsGroup` itself.
     pub fn needs_fs_group(&self, driver: Option<&CSIDriverSpec>) -> bool {
         let policy = driver.and_then(|driver| driver.fs_group_policy.as_deref());
         let one_node = |mode: &String| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod";

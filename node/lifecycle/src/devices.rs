@@ -1,7 +1,7 @@
 //! Device plugin allocation: tracks the node's devices, their health and the containers that they are allocated to.
 //!
-//! Rules and messages follow the kubelet's device manager. A device belongs to one container at a time. An init
-//! container's devices can be reused by containers that start after it exits.
+//! Rules and messages follow the kubelet's device manager. A device belongs to one container at a time. After an init
+//! container exits, containers that start later can reuse its devices.
 
 use crate::action::EventRecord;
 use crate::runtime::{Outcome, PodRuntime};
@@ -27,7 +27,7 @@ pub type DeviceHealth = BTreeMap<String, BTreeMap<String, BTreeMap<String, Healt
 pub enum Health {
     /// The plugin reports the device as healthy.
     Healthy,
-    /// The plugin reports another state or has stopped listing the device.
+    /// The plugin reports a state other than healthy, or has stopped listing the device.
     Unhealthy,
     /// The plugin is disconnected.
     Unknown,
@@ -58,15 +58,16 @@ pub enum DeviceState {
     Doubtful,
 }
 
-/// Returns true for an extended resource name such as `example.com/dongle`. Device plugins can provide only those.
+/// Returns true for an extended resource name such as `example.com/dongle`. Device plugins can provide only extended
+/// resources.
 pub fn is_extended(resource: &str) -> bool {
     let is_native = !resource.contains('/') || resource.contains("kubernetes.io/");
     let in_quotas = format!("requests.{resource}");
     !is_native && !resource.starts_with("requests.") && qualified(&in_quotas).is_empty()
 }
 
-/// Returns the extended resources that a container requests. They are read from its limits, which requests cannot
-/// exceed.
+/// Returns the extended resources that a container requests. The amounts are read from the container's limits, because
+/// a request cannot exceed its limit.
 pub fn requested(container: &Container) -> BTreeMap<String, usize> {
     let resources = container.resources.as_ref();
     let limits = resources.and_then(|resources| resources.limits.as_ref());
@@ -129,7 +130,8 @@ pub struct DeviceRequest<'a> {
     pub resource: &'a str,
     /// The number of devices.
     pub count: usize,
-    /// Devices of the pod's init containers that have exited by the time this container starts.
+    /// Devices that were allocated to the pod's init containers and can be reused, because those init containers have
+    /// exited by the time this container starts.
     pub reusable: &'a DeviceIds,
 }
 
@@ -253,7 +255,8 @@ impl Ledger {
         self.resources.contains_key(resource)
     }
 
-    /// Returns true if this resource is allocated through a plugin. Other extended resources are only counted.
+    /// Returns true if this resource is allocated through a device plugin. For other extended resources, the node only
+    /// tracks the amounts and allocates no devices.
     pub fn manages(&self, resource: &str) -> bool {
         let mut allocated = self.allocated.values().flat_map(BTreeMap::values);
         self.has_resource(resource) || allocated.any(|resources| resources.contains_key(resource))

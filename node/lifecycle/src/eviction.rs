@@ -25,7 +25,7 @@ pub enum Signal {
 }
 
 impl Signal {
-    /// Signal names as in the kubelet's `--eviction-hard`. `imagefs` is the same disk as `nodefs`.
+    /// Signal names as in the kubelet's `--eviction-hard`. `imagefs` and `nodefs` refer to the same disk.
     const NAMES: [(&str, Signal); 5] = [
         ("memory.available", Signal::Memory),
         ("nodefs.available", Signal::Disk),
@@ -45,7 +45,7 @@ impl Signal {
     }
 }
 
-/// An eviction threshold. Pods are evicted when less than this is available.
+/// An eviction threshold. Pods are evicted when the available amount of a resource falls below its threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Threshold {
     Amount(u64),
@@ -83,8 +83,8 @@ pub enum ThresholdError {
 }
 
 impl Thresholds {
-    /// Parses a threshold in the kubelet's syntax, such as `memory.available<100Mi`, and replaces the one for its
-    /// signal.
+    /// Parses a threshold in the kubelet's syntax, such as `memory.available<100Mi`, and replaces the existing
+    /// threshold for the same signal.
     pub fn set(&mut self, text: &str) -> Result<(), ThresholdError> {
         let (name, amount) = text
             .split_once('<')
@@ -231,8 +231,8 @@ pub(crate) fn is_node_pressure_eviction(outcome: &Outcome) -> bool {
     is_eviction(outcome) && outcome.message.starts_with(LOW_RESOURCE_MESSAGE)
 }
 
-/// Selects the pod to evict and returns its index and outcome. Pods are ranked by whether their usage exceeds their
-/// request, then by lowest priority, then by largest usage above the request.
+/// Selects the pod to evict and returns its index and outcome. Pods whose usage exceeds their request are evicted
+/// first. Ties are broken by lowest priority, and then by largest usage above the request.
 pub fn select_victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(usize, Outcome)> {
     let signal = shortage.signal;
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0);

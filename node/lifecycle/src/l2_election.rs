@@ -1,13 +1,16 @@
 //! L2 announcer election: decides which load balancer IPs this node announces.
 //!
-//! Each address has a ranking of nodes, on which all nodes agree once they have the same API state. The first node
-//! announces the address. The next ones are standbys: they poll the nodes ranked before them and take over an address
-//! that those stop confirming. A lost node is thus replaced long before the cluster marks it as not ready. If two nodes
-//! announce an address, after a partition heals or because of stale views, the lower-ranked one stops and the
-//! higher-ranked one announces again, so that its announcement is the last on the network.
+//! Each address has a ranking of nodes. All nodes compute the same ranking once they have the same API state. The
+//! highest-ranked node announces the address, and the other ranked nodes are standbys. A standby polls the nodes ranked
+//! above it, and takes over the address when none of them confirms any longer that it announces the address. A failed
+//! node is thus replaced long before the cluster marks it as not ready.
+//!
+//! Two nodes can announce the same address after a partition heals, or if their API state is stale. In that case the
+//! lower-ranked node stops, and the higher-ranked node announces the address again so that the network sees its
+//! announcement last.
 //!
 //! **Inputs:** the addresses with this node's rank for each, received messages, and a monotonic time in milliseconds.
-//! **Output:** [`Effect`]s. This module does not know whether or how a node can announce.
+//! **Output:** [`Effect`]s. This module does not know whether or how a node can announce an address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,27 +19,28 @@ use std::net::IpAddr;
 pub const RANKS: u8 = 3;
 /// Interval for polling the higher-ranked nodes and for calling [`Election::tick`].
 pub const POLL_INTERVAL_MS: u64 = 150;
-/// A standby takes over an address that no higher-ranked node has confirmed for this long. This tolerates three lost
-/// replies, and failover still takes well under a second, including one more poll interval.
+/// A standby takes over an address if no higher-ranked node has confirmed the address within this timeout. The timeout
+/// tolerates three lost replies. Even with one more poll interval added, failover takes well under a second.
 const FAILOVER_TIMEOUT_MS: u64 = 600;
-/// Additional delay per rank, so that only one standby takes over. It is two poll intervals, the most by which the
-/// standbys' timers differ.
+/// Additional takeover delay per rank, so that only one standby takes over. The delay is two poll intervals, which is
+/// the maximum difference between the standbys' timers.
 const RANK_DELAY_MS: u64 = 300;
 /// Takeover delay if no higher-ranked node has ever replied, for example because a firewall drops the queries or the
-/// node has not started. It is longer than the ten seconds in which the cluster detects a lost node and the ranking
-/// changes.
+/// node has not started. The cluster detects a failed node and changes the ranking within ten seconds, and this delay
+/// is longer than that.
 const NO_REPLY_TIMEOUT_MS: u64 = 12_000;
 /// Takeover delay if a higher-ranked node replies but does not announce the address yet.
 const DECLINED_TIMEOUT_MS: u64 = 3_000;
-/// Duration of probing whether an address is free. An owner replies within a millisecond, and this allows three probes
-/// in case one is lost.
+/// How long to probe whether an address is free. A host that uses the address replies within a millisecond. The
+/// duration allows for three probes, in case a probe is lost.
 const PROBE_DURATION_MS: u64 = 400;
 /// Delay before probing an address again after a conflict with another host.
 const CONFLICT_RETRY_MS: u64 = 10_000;
-/// Intervals between gratuitous announcements. They are short at first in case an announcement is lost. The last one
-/// repeats, and is shorter than the five minutes after which switches expire a MAC address.
+/// Intervals between gratuitous announcements. The first intervals are short in case an announcement is lost. The last
+/// interval repeats indefinitely, and is shorter than the five minutes after which switches expire a MAC address.
 const ANNOUNCE_INTERVALS_MS: [u64; 5] = [POLL_INTERVAL_MS, 1_000, 2_000, 4_000, 60_000];
-/// Minimum interval for defending an address against another host and reporting it: `DEFEND_INTERVAL` of RFC 5227.
+/// Minimum interval between attempts to defend an address against another host, and between reports of the conflict.
+/// This is `DEFEND_INTERVAL` in RFC 5227.
 const DEFEND_INTERVAL_MS: u64 = 10_000;
 
 /// An action for the announcer to perform.
@@ -96,8 +100,8 @@ const fn wait(now_ms: u64, confirmed: bool) -> State {
 }
 
 impl Election {
-    /// Sets this node's rank for each address, from 0 up to [`RANKS`]. If its rank drops, the node keeps announcing an
-    /// address until a higher-ranked node confirms that it has taken over.
+    /// Sets this node's rank for each address, from 0 (the highest) up to [`RANKS`]. If this node is demoted for an
+    /// address that it announces, it keeps announcing the address until a higher-ranked node confirms the takeover.
     pub fn assign(&mut self, ranks: &BTreeMap<IpAddr, u8>, now_ms: u64) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.addresses.retain(|address, entry| {
@@ -142,7 +146,8 @@ impl Election {
         }
     }
 
-    /// Handles a lower-ranked node that also announces the address, by announcing it again.
+    /// Handles the case that a lower-ranked node also announces the address. This node responds by announcing the
+    /// address again.
     pub fn on_duplicate(&mut self, address: IpAddr, now_ms: u64) {
         if let Some(entry) = self.addresses.get_mut(&address)
             && let State::Holding {
@@ -201,7 +206,8 @@ impl Election {
                 entry.state = State::Conflict { until_ms };
                 vec![Effect::Conflict(address)]
             }
-            // A standby's probe goes to all hosts, so the reply may come from a higher-ranked node.
+            // A standby's probe is answered by cluster nodes as well as by foreign hosts, so the reply may come from a
+            // higher-ranked node.
             State::Probing { .. } => {
                 entry.state = wait(now_ms, false);
                 Vec::new()
@@ -264,7 +270,8 @@ impl AddressState {
                 if self.rank > 0 && now_ms < since + timeout + rank_delay {
                     return;
                 }
-                // A cluster node held the address, so no foreign host has it. Skip probing to fail over quickly.
+                // If a cluster node confirmed the address earlier, no host outside the cluster uses it. In that case,
+                // skip probing to fail over quickly.
                 match confirmed_ms {
                     Some(_) => self.begin(address, now_ms, effects),
                     None => self.state = probe,

@@ -1,5 +1,5 @@
-//! Linux security modules (AppArmor and SELinux). A pod whose AppArmor profile cannot be enforced is rejected, not
-//! silently run unconfined.
+//! Linux security modules (AppArmor and SELinux). A pod whose AppArmor profile cannot be enforced is rejected instead
+//! of silently running unconfined.
 
 pub mod labels;
 
@@ -29,7 +29,8 @@ pub enum Profile {
     Named(String),
 }
 
-/// Returns the container's AppArmor profile, from its own security context, the pod's, or the annotation.
+/// Returns the container's AppArmor profile, taken from the container's security context, the pod's security context,
+/// or the deprecated annotation.
 pub fn app_armor(pod: &Pod, container: &Container) -> Profile {
     let read = |profile: &AppArmorProfile| match profile.type_.as_str() {
         "RuntimeDefault" => Profile::Default,

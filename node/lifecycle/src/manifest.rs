@@ -126,8 +126,8 @@ pub fn is_mirror(pod: &Pod) -> bool {
     annotation(pod, mirror_pod::MIRROR).is_some()
 }
 
-/// Sanitizes a pod from the API server. Removes an annotation that would mark it as static, and `managedFields`, which
-/// makes up half of a pod's size and is not used on nodes.
+/// Sanitizes a pod from the API server. Removes the annotation that would mark the pod as a static pod. Also removes
+/// `managedFields`, which makes up half of a pod's size and is not used on nodes.
 pub fn sanitize_api_pod(pod: &mut Pod) {
     pod.metadata.managed_fields = None;
     if is_static(pod)

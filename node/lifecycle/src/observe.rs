@@ -93,8 +93,8 @@ impl PodRuntime {
                 if let Instance::Running { probes, .. } = &mut self.record(container).instance {
                     let track = probes::track_mut(probes, *kind);
                     track.in_flight = true;
-                    // Store the start time. The period is added when the probe finishes, so the next one is due one
-                    // period after this start.
+                    // Store the probe's start time in `next_at`. The period is added when the probe finishes, so the
+                    // next run is due one period after this run started.
                     track.next_at = Some(now);
                 }
             }

@@ -131,7 +131,8 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &
     if blocked || awaits_pod_resize {
         return;
     }
-    // Init containers run one at a time. Sidecars start in that order and keep running.
+    // Init containers run one at a time, in spec order. A sidecar starts at its position in that order and keeps
+    // running.
     for found in containers {
         let record = runtime.container(&found.container.name);
         match found.class {
@@ -167,7 +168,7 @@ fn start_if_due(
     if record.alive() {
         return;
     }
-    // A changed image reference skips the old image's backoff.
+    // If the image reference has changed, the backoff from the old image does not apply.
     let spec_image = container.image.as_deref().unwrap_or_default();
     let image_changed =
         |image: &Option<String>| image.as_deref().is_some_and(|it| it != spec_image);
@@ -256,7 +257,8 @@ fn start_if_due(
 fn ensure_image(container: &Container) -> Action {
     let image = container.image.clone().unwrap_or_default();
     let policy = container.image_pull_policy.clone().unwrap_or_else(|| {
-        // The API server defaults the policy. Apply the same rule if it is missing.
+        // The API server sets a default pull policy. If the policy is missing anyway, apply the same defaulting rule
+        // here.
         let name = image.rsplit('/').next().unwrap_or_default();
         let latest = !name.contains('@') && (!name.contains(':') || name.ends_with(":latest"));
         if latest { "Always" } else { "IfNotPresent" }.to_owned()
@@ -363,7 +365,8 @@ fn sync_container(
     );
 }
 
-/// Stops a container whose startup or liveness probe reached its failure threshold. Returns true if it does.
+/// Stops a container whose startup or liveness probe reached its failure threshold. Returns true if the container is
+/// being stopped for that reason.
 fn stop_if_failed(
     pod: &Pod,
     found: &SpecContainer,

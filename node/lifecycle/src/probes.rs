@@ -51,7 +51,7 @@ pub(crate) fn failure_threshold(probe: &Probe) -> u32 {
     at_least_one(probe.failure_threshold, 3)
 }
 
-/// Returns when the probe is next due for a container started at `started_at`, or `None` while it is running.
+/// Returns when the probe is next due for a container started at `started_at`, or `None` while the probe is running.
 pub(crate) fn due(track: &ProbeTrack, probe: &Probe, started_at: Timestamp) -> Option<Timestamp> {
     if track.in_flight {
         return None;

@@ -83,7 +83,7 @@ pub enum Report {
     VolumesFailed(Vec<String>),
     /// DRA drivers failed to prepare the pod's ResourceClaims. This is retried together with the volumes.
     ClaimsFailed(String),
-    /// The volumes are not mounted any more, because the machine rebooted.
+    /// The volumes are no longer mounted, because the node rebooted.
     VolumesLost,
     /// All volumes were removed.
     VolumesRemoved,
@@ -186,7 +186,8 @@ pub enum Report {
     },
     /// The allocated resources were applied, fully or in part.
     Resized(Box<Resized>),
-    /// A dependency of a failed start or volume may be available now, for example a new ConfigMap.
+    /// A missing dependency that caused a container start or a volume setup to fail may be available now, for example
+    /// because a ConfigMap was created.
     TryAgain,
     /// The node evicts the pod immediately, for node pressure or for exceeding a storage limit.
     Evicted(Outcome),

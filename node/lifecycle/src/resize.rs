@@ -1,7 +1,7 @@
 //! In-place pod resize (KEP-1287): admission, ordering of pending requests, and the steps that apply a new allocation.
 //!
-//! The pod spec holds the requested resources, and [`PodRuntime::allocated`] holds those that the node admitted. A
-//! container that still runs with its old resources records them in [`ContainerRuntime::still`].
+//! The pod spec holds the requested resources, and [`PodRuntime::allocated`] holds the resources that the node
+//! admitted. While a container is running with its old resources, they are recorded in [`ContainerRuntime::still`].
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -181,8 +181,8 @@ pub fn admit_resize(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Resiz
     }
 }
 
-/// Sort key for pending resizes: first those that request no increase, then by priority and QoS class, then the longest
-/// waiting.
+/// Sort key for pending resizes. Resizes that request no increase come first. The remaining order is by pod priority,
+/// then by QoS class, then by longest waiting time.
 pub type ResizePriority = (bool, Reverse<i32>, bool, Timestamp);
 
 /// Returns the sort key of a pod's resize. `allocated` is the pod with its allocated resources.
@@ -200,7 +200,8 @@ pub fn resize_priority(pod: &Pod, allocated: &Pod, runtime: &PodRuntime) -> Resi
     )
 }
 
-/// Returns a container's request and limit for one resource. The limit falls back to the pod-level one.
+/// Returns a container's request and limit for one resource. If the container has no limit, the pod-level limit is
+/// used.
 fn request_and_limit(
     own: &ResourceRequirements,
     pod_level: Option<&ResourceRequirements>,
@@ -236,7 +237,7 @@ pub(crate) fn needs_restart(
         })
 }
 
-/// Plans the next step of applying an admitted resize. Container restarts can make it take several steps.
+/// Plans the next step of applying an admitted resize. A resize can take several steps if containers have to restart.
 pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: &mut PlanBuilder) {
     let Some(resizing) = &runtime.resizing else {
         return;

@@ -33,7 +33,7 @@ impl PodRuntime {
             exited.and_then(|it| spec::matching_rule_action(&it.container, exit_code));
         let record = self.container(name);
         let is_current = matches!(record.instance, Instance::Starting { attempt } | Instance::Running { attempt, .. } if attempt == exited_attempt);
-        // In these cases the node stopped the container itself, so rules do not apply.
+        // If any of these conditions holds, the node stopped the container itself, so the restart rules do not apply.
         let is_expected = record.replace
             || self.restarting.is_some()
             || self.termination.is_some()

@@ -201,13 +201,13 @@ pub struct ContainerRuntime {
     pub attempts: u32,
     /// The image for the next start.
     pub image: ImageState,
-    /// The image reference in the pod spec when the image was last requested.
+    /// The image reference that was in the pod spec when the image was last requested.
     pub asked_image: Option<String>,
     /// The user that the latest attempt runs as.
     pub user: Option<LinuxContainerUser>,
     /// Resolved reference and ID of the latest attempt's image.
     pub running_image: Option<(String, String)>,
-    /// The image reference in the pod spec when the latest attempt started.
+    /// The image reference that was in the pod spec when the latest attempt started.
     pub started_image: Option<String>,
     /// True if the container must restart immediately regardless of its restart policy, for example after an image
     /// change or a resize.
@@ -226,7 +226,8 @@ pub struct ContainerRuntime {
     pub back_off_told: bool,
     /// True if the container has passed its postStart hook and startup probe at least once in this sandbox.
     pub was_started: bool,
-    /// The old resources that the running container still has after the node allocated different ones in a resize.
+    /// The resources from before a resize. Set while the node has allocated new resources but the container is still
+    /// running with the old ones.
     pub still: Option<ResourceRequirements>,
 }
 
@@ -301,7 +302,8 @@ pub struct PodRuntime {
     pub sandbox: SandboxState,
     /// The number of consecutive sandbox creation failures.
     pub failed_sandboxes: u32,
-    /// Counts sandbox creations and restarts of all containers, starting at 1.
+    /// The sandbox attempt number, starting at 1. It increases when a sandbox is created and when
+    /// `RestartAllContainers` restarts the pod.
     pub sandbox_attempt: u32,
     /// The pod's latest primary IP address. It is kept after the sandbox is removed.
     pub ip: Option<String>,
@@ -311,15 +313,16 @@ pub struct PodRuntime {
     /// Init, app and ephemeral containers by name. The values are boxed to save memory, because a `BTreeMap` node
     /// allocates space for eleven values and most pods have one container.
     pub containers: BTreeMap<String, Box<ContainerRuntime>>,
-    /// The cause, while all containers are being stopped for `RestartAllContainers`.
+    /// The cause of a `RestartAllContainers` restart. Set while all containers are being stopped for that restart.
     pub restarting: Option<String>,
     /// Set when the pod is terminating.
     pub termination: Option<Termination>,
     /// The state of deleting the Pod object.
     pub deletion: DeletionState,
-    /// The last computed conditions, which supply the transition times.
+    /// The most recently computed pod conditions. They are kept so that the next status can reuse their transition
+    /// times.
     pub conditions: Vec<PodCondition>,
-    /// The resources that the node allocated. `None` means those in the pod spec.
+    /// The resources that the node allocated. `None` means that the resources in the pod spec apply.
     pub allocated: Option<Allocation>,
     /// A resize request that the node has deferred or rejected.
     pub pending: Option<Pending>,

@@ -81,8 +81,8 @@ pub(crate) fn restart_policy(spec: &PodSpec) -> &str {
     spec.restart_policy.as_deref().unwrap_or("Always")
 }
 
-/// Returns the action of the first `restartPolicyRules` entry that matches the exit code. Every action restarts the
-/// container.
+/// Returns the action of the first `restartPolicyRules` entry that matches the exit code. All supported actions restart
+/// the container, so any match means a restart.
 pub(crate) fn matching_rule_action(container: &Container, exit_code: i32) -> Option<&str> {
     let mut rules = container.restart_policy_rules.iter().flatten();
     rules.find_map(|rule| {

@@ -24,7 +24,7 @@ pub(crate) fn api_time(at: Timestamp) -> Time {
     Time(truncated.unwrap_or(at))
 }
 
-/// Returns the container's `started` status. For a sidecar, it also allows the next init container to start.
+/// Returns the container's `started` status. When a sidecar has started, the next init container may start.
 pub(crate) fn has_started(found: &SpecContainer, record: &ContainerRuntime) -> bool {
     match &record.instance {
         Instance::Running {
@@ -256,7 +256,8 @@ pub(crate) fn status(
     };
     let mut phase = phase::phase(pod, containers, runtime);
     let has_ended = matches!(phase, "Succeeded" | "Failed");
-    // A terminal phase frees the pod's claims for other pods, so delay it until the drivers have unprepared them.
+    // A terminal phase makes the pod's ResourceClaims available to other pods, so do not report that phase until the
+    // DRA drivers have unprepared the claims.
     if has_ended && spec::has_claims(pod) && runtime.volumes != VolumeState::Absent {
         phase = match pod.status.as_ref().and_then(|it| it.phase.as_deref()) {
             Some("Succeeded" | "Failed") => phase,
@@ -290,8 +291,8 @@ pub(crate) fn status(
         pod_ips: ip_list(&ip, &runtime.second_ip, |ip| PodIP { ip }),
         pod_ip: ip,
         start_time: runtime.start_time.map(api_time),
-        // Keep the QoS class that the API server assigned, because it rejects the whole status update if the class
-        // differs.
+        // Keep the QoS class that the API server assigned, because the API server rejects the whole status update if
+        // the class differs.
         qos_class: (pod.status.as_ref().and_then(|it| it.qos_class.clone()))
             .or_else(|| (!rejected).then(|| qos::class(pod).to_owned())),
         observed_generation: pod.metadata.generation.filter(|_| is_observed),

@@ -1,4 +1,4 @@
-//! Sysctl admission: a pod may set the safe, namespaced sysctls, plus those that the operator allows.
+//! Sysctl admission: a pod may set the safe, namespaced sysctls, plus the sysctls that the node's administrator allows.
 
 use k8s_openapi::api::core::v1::Pod;
 
@@ -38,7 +38,8 @@ fn namespace(name: &str) -> Option<Namespace> {
     }
 }
 
-/// Converts a sysctl name to dotted form. The first separator determines which form the input uses.
+/// Converts a sysctl name to dotted form. The input may use dots or slashes as separators, and its first separator
+/// determines which form it is in.
 fn normalized(name: &str) -> String {
     let swap = |character| match character {
         '.' => '/',

@@ -1,4 +1,4 @@
-//! Pod termination: after deletion, an exceeded deadline, rejection or eviction, or completion.
+//! Pod termination. A pod terminates when it is deleted, exceeds its deadline, is rejected or evicted, or completes.
 
 use crate::action::{Action, EventRecord, ProbeKind, StopReason};
 use crate::backoff;
@@ -14,16 +14,18 @@ use k8s_openapi::api::core::v1::Pod;
 
 /// Grace period for a force-deleted or evicted pod: the kubelet's minimum.
 const FORCED_GRACE_S: u64 = 1;
-/// Minimum grace period for a sidecar, even if the app containers used up the pod's, so that it can close its
-/// connections. The value is the kubelet's.
+/// Minimum grace period for a sidecar, so that the sidecar can close its connections even if the app containers used up
+/// the pod's whole grace period. The kubelet uses the same value.
 const MIN_SIDECAR_GRACE_S: u64 = 2;
 /// Interval between attempts to delete the Pod object.
 const DELETE_RETRY_INTERVAL_S: i64 = 1;
 
-/// Returns true if the pod must terminate, and plans the start of termination or a shorter grace period.
+/// Returns true if the pod must terminate. In that case, also adds an action that starts the termination or shortens
+/// the grace period, if needed.
 pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut PlanBuilder) -> bool {
     if runtime.gone {
-        // A force deletion should free the name quickly, but a pod that was already terminating keeps its grace period.
+        // A force deletion should free the pod's name quickly, but a pod that was already terminating keeps its grace
+        // period.
         let grace = if runtime.termination.is_some() {
             return true;
         } else if pod.metadata.deletion_timestamp.is_some() {
@@ -114,7 +116,7 @@ fn begin(runtime: &PodRuntime, grace_s: u64, outcome: Option<Outcome>, builder: 
     }
 }
 
-/// Plans for a terminating pod.
+/// Plans the next actions for a terminating pod.
 pub(crate) fn plan(
     pod: &Pod,
     containers: &[SpecContainer],
@@ -152,7 +154,7 @@ pub(crate) fn plan(
     }
 }
 
-/// Plans for a finished pod: stops its sidecars and releases everything except logs.
+/// Plans the next actions for a finished pod: stops its sidecars and releases everything except its logs.
 pub(crate) fn finish(
     pod: &Pod,
     containers: &[SpecContainer],
@@ -222,7 +224,7 @@ fn stop_all(
                 });
             }
             Some(stopping) => {
-                // Allow one second of tolerance, because both values are rounded down.
+                // Allow one second of tolerance, because both `elapsed` and `left_s` are rounded down.
                 let elapsed = seconds_between(stopping.since, builder.now);
                 if elapsed.saturating_add(left_s).saturating_add(1) < stopping.grace_s {
                     builder.push(Action::Stop {

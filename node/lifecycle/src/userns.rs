@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-/// Number of IDs per pod. Each range starts at a multiple of this, so ranges never overlap.
+/// Number of IDs per pod. Each range starts at a multiple of this number, so ranges never overlap.
 pub const PER_POD: u32 = 65_536;
 /// The user whose subordinate IDs are used for pods. The kubelet uses the same user name, so one line in `/etc/subuid`
 /// works for both the kubelet and this agent.
@@ -37,8 +37,8 @@ pub enum RangeError {
 }
 
 impl IdRanges {
-    /// Parses the contents of `/etc/subuid` and `/etc/subgid`. Without an entry, uses the IDs after the host's own
-    /// 65,536.
+    /// Parses the contents of `/etc/subuid` and `/etc/subgid`. If the files have no entry for the `kubelet` user, the
+    /// ranges start after the first 65,536 IDs, which belong to the host.
     pub fn read(users: &str, groups: &str, max_pods: u32) -> Result<IdRanges, RangeError> {
         let range = |text: &str, file: &'static str| {
             let found =
@@ -48,7 +48,7 @@ impl IdRanges {
         let found = [range(users, "/etc/subuid"), range(groups, "/etc/subgid")];
         let (first, length) = match found {
             [None, None] => {
-                // Cap the count at what fits in 32 bits.
+                // Limit the number of ranges so that the highest ID fits in 32 bits.
                 let count = max_pods.min(u32::MAX / PER_POD - 1);
                 return Ok(IdRanges {
                     first: PER_POD,
@@ -85,7 +85,8 @@ impl IdRanges {
     }
 }
 
-/// Returns the start and length of a user's single range. Lines have the format `name:first:length`.
+/// Returns the start and length of the subordinate ID range of the user `name`, who may have only one range. Lines have
+/// the format `name:first:length`.
 fn range_of(text: &str, name: &str) -> Result<Option<(u32, u32)>, String> {
     let lines = text.lines().filter_map(|line| line.split_once(':'));
     let mut entries = lines.filter(|(owner, _)| *owner == name);

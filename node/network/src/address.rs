@@ -10,13 +10,15 @@ use crate::{Address, Cidr};
 const RESERVED_FRONT: u32 = 2;
 /// Addresses reserved at the end of the CIDR: the broadcast address.
 const RESERVED_BACK: u32 = 1;
-/// Maximum number of addresses used in an IPv6 CIDR. It exceeds any node's pod count and keeps addresses short.
+/// Maximum number of addresses that are used from an IPv6 CIDR. The limit exceeds the pod count of any node and keeps
+/// the addresses short when written out.
 const MAX_POOL_SIZE: u32 = 1 << 16;
 
-/// Allocates a node's pod IPs. It has no persistent state: the agent rebuilds it from the existing pods at startup.
+/// Allocates a node's pod IPs. The pool has no persistent state: the agent rebuilds it from the existing pods at
+/// startup.
 ///
-/// Allocation is round-robin, so a released address is reused last. A client that still sends to a deleted pod is then
-/// unlikely to reach an unrelated one.
+/// Allocation is round-robin, so a released address is reused as late as possible. A client that still sends packets to
+/// a deleted pod's IP is therefore unlikely to reach an unrelated pod.
 #[derive(Debug, Clone)]
 pub struct AddressPool<A = Ipv4Addr> {
     range: Cidr<A>,
@@ -53,8 +55,8 @@ impl<A: Address> AddressPool<A> {
             return Err(PoolError::TooSmall { range });
         }
         let used: BTreeMap<A, String> = existing.into_iter().collect();
-        // Resume after the highest address in use, which best approximates round-robin without a record of released
-        // addresses.
+        // Resume after the highest address in use. Released addresses are not recorded, so this is the best available
+        // approximation of round-robin order.
         let highest = used.keys().rev().find(|address| range.contains(**address));
         let offset = highest.map(|address| address.number() - range.network().number());
         let next = offset.map_or(0, |offset| offset.min(MAX_POOL_SIZE.into()) as u32 + 1);
@@ -98,8 +100,8 @@ impl<A: Address> AddressPool<A> {
         })
     }
 
-    /// Returns the address at the same offset in the node's IPv6 pod CIDR, for dual-stack pods. It is unique because
-    /// the pod's primary address is.
+    /// Returns the IPv6 address of a dual-stack pod. It has the same offset in the node's IPv6 pod CIDR as `primary`
+    /// has in this pool's CIDR. The result is unique because the primary address is unique.
     pub fn paired_ipv6(&self, primary: A, range: Cidr<Ipv6Addr>) -> Option<Ipv6Addr> {
         let offset = primary
             .number()

@@ -14,8 +14,8 @@ const BROADCAST: MacAddress = [0xff; 6];
 const PACKET_BYTES: usize = 28;
 /// The fixed ARP header: hardware type Ethernet, protocol type IPv4, and their address lengths.
 const HEADER: [u8; 6] = [0, 1, 8, 0, 6, 4];
-/// Marker that identifies a cluster node. It is carried in the target hardware address of requests, which other hosts
-/// ignore.
+/// Marker that identifies the sender as a cluster node. It is carried in the target hardware address field of ARP
+/// requests, because other hosts ignore that field.
 const MARK: [u8; 4] = [0x02, b'T', b'R', b'I'];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,8 +52,8 @@ impl Packet {
         [request, reply]
     }
 
-    /// Returns an ARP probe (RFC 5227), which checks whether `address` is in use without claiming it. A `rank` marks
-    /// the probe so that other cluster nodes ignore it.
+    /// Returns an ARP probe (RFC 5227), which checks whether `address` is in use without claiming the address. If
+    /// `rank` is set, the probe carries the cluster node marker, so that other cluster nodes ignore it.
     pub fn probe(address: Ipv4Addr, hardware: MacAddress, rank: Option<u8>) -> Packet {
         Packet {
             operation: Operation::Request,

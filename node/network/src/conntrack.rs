@@ -36,8 +36,8 @@ pub struct UdpFlow<A = Ipv4Addr> {
     pub reply_source_port: u16,
 }
 
-/// Deletes the UDP conntrack entries of one IP family for which `stale` returns true, and returns their number. The
-/// next packet of such a flow is evaluated against the current rules.
+/// Deletes the UDP conntrack entries of one IP family for which `stale` returns true, and returns the number of deleted
+/// entries. The next packet of an affected flow is evaluated against the current nftables rules.
 pub fn delete_stale_udp<A: Address>(
     stale: impl Fn(&UdpFlow<A>) -> bool,
 ) -> Result<usize, NetworkError> {

@@ -24,11 +24,12 @@ const NFTA_VERDICT_CODE: u16 = 1;
 const NFTA_VERDICT_CHAIN: u16 = 2;
 const NFT_GOTO: i32 = -4;
 
-/// Elements per message. An attribute's length is 16 bits, and an element takes at most about 100 bytes.
+/// Maximum number of elements per netlink message. The elements must fit in one attribute, whose length field has 16
+/// bits, and an element takes at most about 100 bytes.
 const ELEMENTS_PER_MESSAGE: usize = 400;
 
-/// Maximum number of changed elements per transaction. Beyond it, rebuilding the table is cheaper. At about 90 bytes
-/// per element, a transaction stays below 1 MiB.
+/// Maximum number of changed elements per transaction. For larger changes, rebuilding the table is cheaper. At about 90
+/// bytes per element, a transaction stays below 1 MiB.
 pub(crate) const MAX_BATCH_ELEMENTS: usize = 8192;
 
 /// The data associated with an element's key.
@@ -55,7 +56,8 @@ pub(crate) fn register(value: &[u8]) -> [u8; 4] {
     register
 }
 
-/// Atomically removes and adds set elements in the table of one IP family. A key in both lists is replaced.
+/// Atomically removes and adds set elements in the table of one IP family. If a key is in both lists, its element is
+/// replaced.
 pub(crate) fn change<A: Address>(
     table: &str,
     removed: &[Element],

@@ -26,8 +26,8 @@ struct Chain {
     input: bool,
 }
 
-/// Adds rules that accept pod traffic and queries to cluster DNS, and returns the chains that were changed. Call it
-/// periodically, because a firewall restart removes the rules.
+/// Adds rules that accept pod traffic and queries to cluster DNS, and returns the chains that were changed. Call this
+/// function periodically, because restarting the host firewall removes the rules.
 pub fn admit(pods: Cidr, dns: IpAddr) -> Result<Vec<String>, NetworkError> {
     insert_accept_rules(POD_RULE_COMMENT, pods, Address::from_ip(dns))
 }
@@ -104,8 +104,8 @@ fn list(what: &[&str]) -> Result<String, NetworkError> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Parses `nft list chains` and returns the third-party chains with a drop policy, plus those of firewalld, which end
-/// with a reject rule.
+/// Parses the output of `nft list chains` and returns the third-party chains that have a drop policy. Also returns
+/// firewalld's chains, which block traffic with a final reject rule instead of a policy.
 fn dropping_chains(family: &'static str, text: &str) -> Vec<Chain> {
     let (mut found, mut table, mut chain) = (Vec::new(), "", "");
     for line in text.lines() {

@@ -1,19 +1,19 @@
 //! Traffic interception: redirects a pod's TCP connections to its mesh proxy.
 //!
-//! The rules live in the pod's network namespace and are removed with it. They are the nftables equivalent of Istio's
-//! `istio-iptables` in `REDIRECT` mode: the proxy needs no capabilities and gets the original destination from
-//! `SO_ORIGINAL_DST`.
+//! The rules live in the pod's network namespace and are removed with the namespace. They are the nftables equivalent
+//! of Istio's `istio-iptables` in `REDIRECT` mode: the proxy needs no capabilities and gets the original destination
+//! from `SO_ORIGINAL_DST`.
 //!
 //! - Outbound connections go to port 15001, unless they come from the proxy (UID or GID 1337).
-//! - Inbound connections go to port 15006. The proxy connects to the application from 127.0.0.6, which exempts those
-//!   connections from interception.
+//! - Inbound connections go to port 15006. The proxy connects to the application from 127.0.0.6, and connections from
+//!   that address are exempt from interception.
 //! - On loopback, an application's connections to its own address are not intercepted. The proxy's connections to the
 //!   pod's own address go to port 15006, so an application that calls itself through its Service is subject to the same
 //!   inbound policies as other clients.
 //! - Pods with IPv6 get the same rules, with `::6` in place of 127.0.0.6.
 //! - The node's probes, identified by the source address [`POD_GATEWAY`], bypass the proxy and reach the application.
-//! - The node proxy, which serves pods without sidecars, is identified by its socket mark rather than by UID, because
-//!   such a pod can run as any user.
+//! - The node proxy serves pods without sidecars. Its connections are identified by their socket mark rather than by
+//!   UID, because the application in such a pod can run as any user.
 
 use std::fmt::Write;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -99,10 +99,11 @@ pub struct AnnotationError {
 }
 
 impl Interception {
-    /// Parses Istio's `traffic.sidecar.istio.io/*` annotations. Without any, all traffic is intercepted.
+    /// Parses Istio's `traffic.sidecar.istio.io/*` annotations. If the pod has none of these annotations, all traffic
+    /// is intercepted.
     ///
     /// # Errors
-    /// Returns the annotation that is not a valid list of CIDRs or ports.
+    /// Fails if an annotation is not a valid list of CIDRs or ports. The error names the annotation.
     pub fn from_annotations<'a>(
         get: impl Fn(&str) -> Option<&'a str>,
     ) -> Result<Interception, AnnotationError> {
@@ -169,7 +170,8 @@ impl Interception {
         })?
     }
 
-    /// Returns alternative nft match expressions that identify the proxy's own connections.
+    /// Returns the nft match expressions that identify the proxy's own connections. A connection belongs to the proxy
+    /// if any one of the expressions matches.
     fn proxy_matches(&self) -> Vec<String> {
         if self.by_mark {
             return vec![format!("meta mark {PROXY_MARK:#x}")];
@@ -231,7 +233,7 @@ impl Interception {
                 set(&self.excluded_outbound_ports)
             ));
         }
-        // Use one rule per CIDR, because a set rejects overlapping ranges.
+        // Use one rule per CIDR, because the CIDRs may overlap and an nftables set rejects overlapping ranges.
         for range in select_family(&self.excluded_outbound_ranges) {
             rule(format!("ip daddr {} return", range.subnet()));
         }

@@ -53,7 +53,8 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Parses the first address in `texts` and the first one of the other family. Invalid strings are skipped.
+    /// Parses the first address in `texts`, and the first address that belongs to the other IP family. Invalid strings
+    /// are skipped.
     pub fn read<'a>(texts: impl IntoIterator<Item = &'a str>) -> Option<Addresses> {
         let mut all = texts.into_iter().filter_map(|text| text.parse().ok());
         let first: IpAddr = all.next()?;
@@ -118,9 +119,10 @@ impl Address for Ipv4Addr {
     }
 }
 
-/// IPv4-to-IPv6 substitutions for nft rules: keywords, and addresses with the same role in both families (loopback,
-/// link-local plus cluster DNS, the proxy's pass-through source, and the pod gateway). The leading spaces keep a
-/// pattern from matching inside an IPv4-mapped address, such as `::ffff:127.0.0.1`, that comes from an API object.
+/// Text substitutions that translate nft rules from IPv4 to IPv6. They cover keywords, and addresses that have the same
+/// role in both families: loopback, link-local plus cluster DNS, the proxy's pass-through source, and the pod gateway.
+/// The patterns for single addresses start with a space, so that they do not match inside an IPv4-mapped address from
+/// an API object, such as `::ffff:127.0.0.1`.
 const IPV6_SUBSTITUTIONS: [(&str, &str); 11] = [
     ("table ip ", "table ip6 "),
     ("element ip ", "element ip6 "),

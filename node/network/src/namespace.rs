@@ -61,8 +61,8 @@ fn create_mount_point(path: &Path) -> Result<(), NetworkError> {
     Ok(())
 }
 
-/// Creates a network namespace, containing only a loopback interface that is down, and mounts it at `path`. Fails if
-/// one is already mounted there.
+/// Creates a network namespace and mounts it at `path`. The namespace contains only a loopback interface, which is
+/// down. Fails if a namespace is already mounted at `path`.
 pub fn create(path: &Path) -> Result<(), NetworkError> {
     if exists(path) {
         return Err(failed(path, "create")(io::Error::from(
@@ -70,8 +70,8 @@ pub fn create(path: &Path) -> Result<(), NetworkError> {
         )));
     }
     create_mount_point(path)?;
-    // Unshare on a temporary thread, so that the rest of the process keeps its namespace. All threads share the mount
-    // table.
+    // Call `unshare` on a temporary thread, so that the rest of the process keeps its network namespace. The bind mount
+    // is still visible to the whole process, because all threads share the mount table.
     let created = thread::scope(|scope| {
         scope
             .spawn(|| -> io::Result<()> {
@@ -143,8 +143,8 @@ pub fn spawn_in_netns(command: &mut Command, path: &Path) -> Result<Child, Netwo
     command.spawn().map_err(failed(path, "start a process"))
 }
 
-/// Configures `command` to enter the namespace between fork and exec. The namespace is opened immediately, so replacing
-/// it at `path` later has no effect.
+/// Configures `command` to enter the namespace between fork and exec. The namespace file is opened immediately, so the
+/// command is not affected if another namespace is later mounted at `path`.
 pub fn enter_before_exec(command: &mut Command, path: &Path) -> Result<(), NetworkError> {
     let namespace = open(path)?;
     // SAFETY: the closure only calls `setns`, which is async-signal-safe and can run between fork and exec.

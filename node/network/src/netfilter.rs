@@ -1,4 +1,4 @@
-//! Raw nfnetlink client. It applies changes in microseconds, where running `nft` on a script takes milliseconds.
+//! Raw nfnetlink client. It applies changes in microseconds, whereas running `nft` on a script takes milliseconds.
 
 use std::io;
 
@@ -65,7 +65,7 @@ pub(crate) fn string(bytes: &mut Vec<u8>, kind: u16, value: &str) {
     attribute(bytes, kind, &with_zero);
 }
 
-/// Appends a nested attribute that contains the attributes that `body` appends.
+/// Appends a nested attribute. `body` appends the inner attributes.
 pub(crate) fn nested(bytes: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
     let start = bytes.len();
     bytes.extend_from_slice(&[0; 2]);

@@ -73,7 +73,8 @@ pub(crate) struct RouteDetail<A = Ipv4Addr> {
     pub source: Option<A>,
     /// Treats the gateway as directly reachable even if it is not in a subnet of the interface.
     pub onlink: bool,
-    /// Adds the route as a static route, so that [`Netlink::own_routes`] does not list it.
+    /// Adds the route with the `static` protocol instead of Trireme's protocol number, so that [`Netlink::own_routes`]
+    /// does not list the route.
     pub foreign: bool,
 }
 
@@ -205,8 +206,8 @@ impl Netlink {
         }
     }
 
-    /// Creates a veth pair in one request. `end` is in this namespace and up. `peer` is down and in `peer_namespace`,
-    /// or in this namespace if that is `None`.
+    /// Creates a veth pair in one request. `end` is created in this namespace and is brought up. `peer` stays down, and
+    /// is created in `peer_namespace`, or in this namespace if `peer_namespace` is `None`.
     pub fn add_veth(
         &mut self,
         end: &VethEnd<'_>,
@@ -411,8 +412,8 @@ impl Netlink {
 
     // Neighbours
 
-    /// Adds a permanent neighbor entry. With `forwarding`, adds an FDB entry to a VXLAN interface instead, where
-    /// `address` is the remote tunnel endpoint.
+    /// Adds a permanent neighbor entry. If `forwarding` is true, adds a forwarding database (FDB) entry to a VXLAN
+    /// interface instead, and `address` is the remote tunnel endpoint.
     pub fn add_neighbour<A: Address>(
         &mut self,
         index: u32,

@@ -26,14 +26,15 @@ pub(crate) const POD_GATEWAY_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 
 /// Name of the network interface inside the pod.
 pub const POD_INTERFACE: &str = "eth0";
 
-/// MAC address of the node's end of every veth pair. It is fixed so that the pod's static neighbor entry never goes
-/// stale, and cannot conflict on point-to-point links.
+/// MAC address of the node's end of every veth pair. The address is fixed so that the pod's static neighbor entry never
+/// goes stale. Using it on many interfaces causes no conflict, because each link is point-to-point.
 const NODE_MAC: [u8; 6] = [0xee; 6];
 
 /// Prefix of the node-side veth names, which is followed by twelve hex digits.
 pub(crate) const LINK_PREFIX: &str = "tp";
 
-/// Prefix of the interface alias that marks a pod network as complete. The pod's UID and addresses follow it.
+/// Prefix of the interface alias that marks a pod network as complete. In the alias, the prefix is followed by the
+/// pod's UID and addresses.
 const ALIAS_PREFIX: &str = "trireme-pod";
 
 #[derive(Debug, Clone)]
@@ -93,8 +94,8 @@ impl PodNetwork {
         if read(FORWARDING).is_ok_and(|value| value.trim() == "1") {
             return Ok(());
         }
-        // With IPv6 forwarding enabled, the kernel ignores router advertisements unless `accept_ra` is 2. Set it first,
-        // or the host loses its default route.
+        // With IPv6 forwarding enabled, the kernel ignores router advertisements unless `accept_ra` is 2. Set
+        // `accept_ra` before enabling forwarding, or the host loses its default route.
         for interface in fs::read_dir("/proc/sys/net/ipv6/conf")
             .into_iter()
             .flatten()
@@ -117,8 +118,8 @@ impl PodNetwork {
         self.config.directory.join(pod_uid)
     }
 
-    /// Creates the pod's network and returns its namespace path. Does nothing if it already exists with the same
-    /// addresses. Any other leftovers of the pod are removed first.
+    /// Creates the pod's network and returns its namespace path. Does nothing if the network already exists with the
+    /// same addresses. Otherwise, any leftovers of an earlier network of this pod are removed first.
     pub fn setup(
         &self,
         pod_uid: &str,
@@ -232,8 +233,8 @@ impl PodNetwork {
                 node.delete_link(link.index)?;
             }
         }
-        // A veth pair without an alias (after a crash before the last step) is destroyed with the namespace, which has
-        // no processes yet.
+        // If the agent crashed before it set the alias, the loop above misses the veth pair. The pair is then destroyed
+        // together with the namespace, because no process is running in the namespace yet.
         namespace::delete(&path)
     }
 
@@ -254,8 +255,8 @@ impl PodNetwork {
         }
         for link in &links {
             if let Some((uid, address)) = read_alias(link) {
-                // A veth pair whose namespace file is missing, for example after a containerized node restarts, is
-                // incomplete despite its alias.
+                // A pod network is incomplete if its namespace file is missing, even if its veth has the alias that
+                // marks it as complete. This happens, for example, after a containerized node restarts.
                 let usable = namespace::exists(&self.path(uid));
                 found.insert(uid.to_owned(), usable.then_some(address));
             }
@@ -306,7 +307,7 @@ fn configure_pod(addresses: &Addresses) -> Result<(), NetworkError> {
     }
     if let Some(ip) = addresses.ipv6() {
         set_sysctl(&format!("net/ipv6/conf/{POD_INTERFACE}/disable_ipv6"), "0")?;
-        // Disable duplicate address detection, so that the link-local address is usable immediately too.
+        // Disable duplicate address detection, so that the link-local address is also usable immediately.
         set_sysctl(&format!("net/ipv6/conf/{POD_INTERFACE}/accept_dad"), "0")?;
         pod.add_address(link.index, Cidr::single(ip), AddressScope::Universe)?;
     }
@@ -333,7 +334,7 @@ fn host_route<A: Address>(address: A, link: u32) -> Route<A> {
     }
 }
 
-/// Adds the pod's default route via `gateway`, with a static neighbor entry for it.
+/// Adds the pod's default route via `gateway`, and a static neighbor entry for the gateway.
 fn add_default_route<A: Address>(
     pod: &mut Netlink,
     link: u32,
@@ -365,8 +366,8 @@ fn read_alias(link: &Link) -> Option<(&str, Addresses)> {
     Some((words.next()?, Addresses::read(words)?))
 }
 
-/// Returns a new interface name. The kernel keeps a deleted veth's name for about 30 ms, so a name derived from the pod
-/// UID would conflict when its network is recreated.
+/// Returns a new interface name. The kernel keeps the name of a deleted veth reserved for about 30 ms, so a name
+/// derived from the pod UID would conflict when the pod's network is recreated.
 fn new_link_name() -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);

@@ -1,13 +1,14 @@
-//! Policy routing that returns pods' replies to remote nodes through the VXLAN tunnel.
+//! Policy routing that sends a pod's replies to a remote node through the VXLAN tunnel.
 //!
 //! A node uses its own address as the source of NodePort, load balancer and host-to-ClusterIP connections, so that
-//! NetworkPolicy and applications see the same client in every topology. The main routing table would send the pod's
-//! reply to that address over the underlay network, with the pod's address as source, and a router that checks source
-//! addresses would drop it.
+//! NetworkPolicy and applications see the same client address in every topology. The pod's reply is therefore addressed
+//! to that node. The main routing table would send the reply over the underlay network with the pod's address as the
+//! source, and a router that checks source addresses would drop the reply.
 //!
-//! The Service table therefore sets [`MARK`] on replies of connections that were addressed to a pod, and a routing rule
-//! looks marked packets up in [`TABLE`], which routes each VXLAN peer's address into the tunnel. All other traffic
-//! between nodes stays on the underlay network. Only the pod's node needs this setup, so the peer may run any release.
+//! To avoid this, the nftables Service table sets [`MARK`] on the replies of connections that were addressed to a pod.
+//! A routing rule looks up marked packets in [`TABLE`], which routes each VXLAN peer's address into the tunnel. All
+//! other traffic between nodes stays on the underlay network. Only the pod's node needs this setup, so the peer node
+//! may run any Trireme release.
 
 use std::net::Ipv4Addr;
 
@@ -21,7 +22,8 @@ pub(crate) const MARK: u32 = 0x2000;
 /// The routing table with a host route to each VXLAN peer.
 const TABLE: u8 = 84;
 
-/// Sets the table's contents to `routes`, and adds or removes the rule that selects it.
+/// Sets the routing table's contents to `routes`. Adds the routing rule that selects the table, or removes the rule if
+/// `routes` is empty.
 pub(crate) fn sync<A: Address>(
     netlink: &mut Netlink,
     pod_cidr: Cidr<A>,
@@ -30,13 +32,16 @@ pub(crate) fn sync<A: Address>(
     if routes.is_empty() {
         return clear::<A>(netlink);
     }
-    // Add the routing rule before the routes: a kernel without policy routing rejects the rule, but would add the
-    // routes to the main table. The rule matches on the source address because the outer VXLAN packet inherits the mark
-    // and must not enter the tunnel again.
+    // Add the routing rule before the routes. A kernel without policy routing rejects the rule, which stops the sync
+    // before that kernel would wrongly add the routes to the main table.
+    //
+    // The rule also matches on the source address, because the outer VXLAN packet inherits the mark and must not enter
+    // the tunnel again.
     netlink.add_rule(pod_cidr, MARK, TABLE)?;
     if A::FAMILY == Ipv4Addr::FAMILY {
-        // Packets from the tunnel are marked too. With this setting the reverse-path filter uses the mark, finds the
-        // route back through the tunnel, and accepts them even in strict mode.
+        // Packets that arrive from the tunnel are marked too. With `src_valid_mark`, the reverse-path filter uses the
+        // mark in its route lookup. It then finds the route back through the tunnel and accepts these packets even in
+        // strict mode.
         let setting = format!("net/ipv4/conf/{VXLAN_INTERFACE}/src_valid_mark");
         set_sysctl(&setting, "1")?;
     }

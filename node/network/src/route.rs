@@ -1,6 +1,6 @@
-//! Routes to the pod CIDRs of other nodes. A peer on the same L2 segment is used directly as the gateway. VXLAN is used
-//! if a router lies in between, or if the pods have an IP family that their nodes lack. The tunnel runs between the
-//! nodes' primary addresses.
+//! Routes to the pod CIDRs of other nodes. A peer node on the same L2 segment is used directly as the gateway. VXLAN is
+//! used if there is a router between the nodes, or if the pods use an IP family in which their nodes have no address.
+//! The tunnel runs between the nodes' primary addresses.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,7 +16,8 @@ use crate::{Address, AddressPool, Addresses, Cidr, NetworkError, return_path};
 pub const VXLAN_INTERFACE: &str = "trireme-vxlan";
 /// The VXLAN network identifier (VNI), which is the same on every node.
 const VXLAN_ID: u32 = 84;
-/// The VXLAN UDP port. Linux's pre-IANA default is less likely than 4789 to conflict with a cloud's own VXLAN.
+/// The VXLAN UDP port. This is Linux's default, which predates the IANA-assigned port 4789. It is less likely than 4789
+/// to conflict with a cloud provider's own VXLAN.
 const VXLAN_PORT: u16 = 8472;
 /// VXLAN overhead over IPv4: the Ethernet, IPv4, UDP and VXLAN headers.
 const VXLAN_OVERHEAD_BYTES: u32 = 50;
@@ -27,7 +28,8 @@ const VXLAN_OVERHEAD_IPV6_BYTES: u32 = 70;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerRoute {
     pub node: String,
-    /// The peer node's addresses. Pods of an IP family in which it has no address are reached through VXLAN.
+    /// The peer node's addresses. If the peer has no address in an IP family, its pods are reached through VXLAN in
+    /// that family.
     pub addresses: Addresses,
     /// The peer's pod CIDR in each IP family.
     pub ipv4: Option<Cidr>,
@@ -121,14 +123,14 @@ impl NodeRoutes {
     }
 
     /// Reconciles the routes with `peers`. Also adds a route for the Service CIDR, so that host processes can reach
-    /// Services without a default route.
+    /// Services even if the host has no default route.
     pub fn sync(&self, peers: &[PeerRoute]) -> Result<RouteReport, NetworkError> {
         let mut netlink = Netlink::open()?;
         let mut report = RouteReport::default();
         let mut vxlan_used = false;
         if let Some(local) = &self.ipv6 {
-            // With IPv6, the VXLAN interface carries the node's source address, so it is needed even if no peer uses
-            // it.
+            // With IPv6, the node's source address is assigned to the VXLAN interface, so the interface is needed even
+            // if no peer is reached through it.
             vxlan_used = true;
             let link = self.vxlan(&mut netlink, uplink_mtu()?.unwrap_or(1500))?;
             set_sysctl(
@@ -161,8 +163,8 @@ impl NodeRoutes {
     ) -> Result<bool, NetworkError> {
         let loopback = netlink.link("lo")?;
         let mut desired: BTreeMap<Cidr<A>, (Route<A>, RouteDetail<A>)> = BTreeMap::new();
-        // Packets never take this route, because the output rules DNAT them first. It only makes the route lookup
-        // succeed and selects the source address.
+        // Packets never take this route, because the nftables output rules DNAT them first. The route exists only so
+        // that the initial route lookup succeeds and selects the source address.
         desired.insert(
             local.service_cidr,
             (
@@ -289,8 +291,8 @@ impl NodeRoutes {
         };
         let uplink_mtu = netlink.link_by_index(uplink)?.map_or(1500, |link| link.mtu);
         let link = self.vxlan(netlink, uplink_mtu)?;
-        // The gateway is the peer's reserved address in its pod CIDR. Permanent FDB and neighbor entries replace
-        // learning and ARP, so nothing is flooded.
+        // The gateway is the address that is reserved for the peer node in its pod CIDR. Permanent FDB and neighbor
+        // entries replace MAC learning and ARP, so no packets are flooded to all peers.
         let inner =
             AddressPool::node_address(destination).ok_or_else(|| invalid("it is too small"))?;
         let mac = vxlan_mac(peer.internal_ip);
@@ -351,8 +353,8 @@ fn vxlan_mac(node_ip: IpAddr) -> [u8; 6] {
             let [a, b, c, d] = address.octets();
             [0x02, 0x56, a, b, c, d]
         }
-        // An IPv6 address does not fit, so use 40 bits of its FNV-1a hash. With 5,000 nodes, about one cluster in
-        // 100,000 has a collision.
+        // An IPv6 address does not fit in a MAC address, so use 40 bits of its FNV-1a hash. Among clusters of 5,000
+        // nodes, about one in 100,000 has a hash collision.
         IpAddr::V6(address) => {
             let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
             let hash = address

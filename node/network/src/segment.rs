@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 use crate::NetworkError;
 use crate::netlink::Netlink;
 
-/// Maps each address to the index of the interface on which it is directly reachable. Addresses behind a router and the
-/// host's own are omitted.
+/// Maps each address to the index of the interface on which the address is directly reachable. Addresses behind a
+/// router and the host's own addresses are omitted.
 pub fn links_to(
     addresses: impl IntoIterator<Item = Ipv4Addr>,
 ) -> Result<BTreeMap<Ipv4Addr, u32>, NetworkError> {

@@ -11,7 +11,8 @@ use crate::netlink::{Netlink, Route, RouteDetail, VethEnd, check_link_name};
 use crate::service::nft;
 use crate::{Address, Cidr, NetworkError, PodNetwork};
 
-/// Creates a network namespace at `path` and brings up its loopback interface. Fails if one is already mounted there.
+/// Creates a network namespace at `path` and brings up its loopback interface. Fails if a namespace is already mounted
+/// at `path`.
 pub fn create_namespace(path: &Path) -> Result<(), NetworkError> {
     namespace::create(path)?;
     let up = || {
@@ -39,8 +40,9 @@ pub fn create_bridge<A: Address>(name: &str, cidr: Cidr<A>) -> Result<(), Networ
     })
 }
 
-/// Connects a namespace to the bridge with a veth pair. `host_if_name` is attached to the bridge. `inside_name` is in
-/// the namespace, is up, and has the address in `cidr` and a default route via `gateway`, if set.
+/// Connects a namespace to the bridge with a veth pair. The end named `host_if_name` is attached to the bridge. The end
+/// named `inside_name` is in the namespace, is brought up, and gets the address in `cidr`. If `gateway` is set, the
+/// namespace also gets a default route via `gateway`.
 pub fn connect<A: Address>(
     bridge: &str,
     netns_path: &Path,
@@ -133,8 +135,8 @@ pub fn delete_link(name: &str) -> Result<(), NetworkError> {
     }
 }
 
-/// Gives `subnet` outbound connectivity by enabling IP forwarding and masquerading its packets in the nftables table
-/// `table`. Returns true if forwarding was already enabled, which [`stop_sharing_uplink`] needs.
+/// Gives `subnet` outbound connectivity by enabling IP forwarding and masquerading the subnet's packets in the nftables
+/// table `table`. Returns true if forwarding was already enabled. Pass this value to [`stop_sharing_uplink`].
 pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, NetworkError> {
     let was_on = std::fs::read_to_string(Path::new("/proc/sys").join(forwarding::<A>()))
         .is_ok_and(|value| value.trim() == "1");
@@ -143,8 +145,8 @@ pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, Ne
         false => PodNetwork::forward_ipv6()?,
     }
     let subnet = subnet.subnet();
-    // Traffic between nodes is bridged, not routed, but with `br_netfilter` it still passes these rules. Exclude the
-    // bridge, so that traffic to another node's pods is not masqueraded.
+    // Traffic between nodes is bridged, not routed, but with `br_netfilter` it still passes through the masquerade
+    // rules. Exclude the bridge, so that traffic to another node's pods is not masqueraded.
     let mut netlink = Netlink::open()?;
     let neighbour = A::from_number(subnet.last().number().saturating_sub(1));
     let bridge = match netlink.route_to(neighbour)? {

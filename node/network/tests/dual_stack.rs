@@ -18,7 +18,8 @@ use trireme_network::{
 };
 
 const SERVICES: &str = "fd43::/112";
-/// Timeout for connections that are expected to fail. It is long enough for a local connection to succeed.
+/// Timeout for connections that are expected to fail. The timeout is long enough that an allowed local connection would
+/// succeed.
 const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn ip6(text: &str) -> Ipv6Addr {
@@ -70,7 +71,8 @@ fn pod(node: &Node, number: u8, last: u8) -> PathBuf {
     node.run(|| node.pods.setup(&uid, addresses)).unwrap()
 }
 
-/// Two nodes on one L2 segment. Tests put pods 2, 3 and 4 on the first and pod 2 on the second.
+/// Two nodes on one L2 segment. Tests put the pods with host numbers 2, 3 and 4 on the first node, and the pod with
+/// host number 2 on the second node.
 struct TwoNodes {
     one: Node,
     two: Node,
@@ -188,7 +190,7 @@ fn both_pod_addresses_are_usable_immediately() {
     assert_eq!(call_b("fd42::3"), ("b".into(), "fd42::2".into()));
     assert_eq!(call_b("10.42.0.3"), ("b".into(), "10.42.0.2".into()));
     assert!(call(&b, "::1", 8080).is_ok());
-    // Setup is idempotent. With a different set of addresses, it recreates the network.
+    // Setup is idempotent. If it is called with a different set of addresses, it recreates the pod's network.
     assert_eq!(pod(&node, 0, 3), b);
     assert!(call(&a, "fd42::3", 8080).is_ok());
     node.pod("pod-0-3", "10.42.0.3");
@@ -269,7 +271,8 @@ fn services_route_to_ipv6_endpoints() {
         ..service("fd43::10", &all)
     };
     assert!(sync(&[web]).rebuilt);
-    // Each of the 3 endpoints should get about 100 of the 300 connections. Allow five standard deviations of 8.2.
+    // Each of the 3 endpoints should get about 100 of the 300 connections. The standard deviation is 8.2, and the test
+    // allows five standard deviations.
     let counts = count(&a, "fd43::10", 80, 300);
     let even = counts.values().all(|count| (59..=141).contains(count));
     assert!(counts.len() == 3 && even, "{counts:?}");
@@ -285,7 +288,8 @@ fn services_route_to_ipv6_endpoints() {
         call(&b, "fd43::10", 80).unwrap(),
         ("b".into(), "fd42::1".into())
     );
-    // No endpoints, an unknown port and an unknown Service are all rejected immediately, from pods and from the node.
+    // Connections to a Service without endpoints, to an unknown port and to an unknown Service IP are all rejected
+    // immediately, both from pods and from the node.
     sync(&[service("fd43::10", &[])]);
     for from in [&a, &two.one.namespace] {
         for (address, port) in [("fd43::10", 80), ("fd43::10", 81), ("fd43::99", 80)] {
@@ -348,7 +352,7 @@ fn ipv6_session_affinity() {
     let mut sync = |expected| two.one.run(|| kernel.sync(&[expected])).unwrap();
     assert!(sync(sticky(&["fd42::3", "fd42::4"])).rebuilt);
     assert_eq!(endpoint_seen(), first);
-    // A client whose endpoint is removed gets another one and stays with it.
+    // A client whose endpoint is removed gets another endpoint and keeps using the new endpoint.
     let left = if first == "b" { "fd42::4" } else { "fd42::3" };
     sync(sticky(&[left]));
     let second = endpoint_seen();

@@ -101,7 +101,7 @@ fn intercepts_all_but_proxy_and_probe_traffic() {
     assert_eq!(seen(8080), ("inbound".into(), "10.42.0.2:8080".into()));
     assert_eq!(seen(15021).0, "health");
 
-    // Outbound connections go to the proxy, unless they come from it.
+    // Outbound connections go to the proxy, unless the proxy itself opened them.
     let out = || call(&path, "10.99.0.2", 7000).unwrap();
     assert_eq!(out(), ("outbound".into(), "10.99.0.2:7000".into()));
     assert!(as_proxy(&path, || call_from("10.99.0.2", 7000, None, None)).starts_with("node "));
@@ -120,8 +120,8 @@ fn intercepts_all_but_proxy_and_probe_traffic() {
     assert_eq!(passed, "app 127.0.0.6");
     assert!(as_proxy(&path, || call_from("127.0.0.1", 8080, None, None)).starts_with("app "));
 
-    // The node's probes bypass the proxy. The node's Service table SNATs them to the gateway address, so it must be
-    // installed first.
+    // The node's probes bypass the proxy. They are recognized by the gateway address, to which the node's Service table
+    // SNATs them, so the Service table must be installed first.
     let mut rules = ServiceRules::new(ServiceRulesConfig {
         node_ip: node.node_ip,
         pod_cidr: cidr("10.42.0.0/24"),
@@ -134,7 +134,7 @@ fn intercepts_all_but_proxy_and_probe_traffic() {
     let plain = node.run(|| call_from("10.42.0.2", 8080, None, None));
     assert_eq!(plain, "inbound 10.42.0.2:8080");
 
-    // The rules are removed with the namespace, so a recreated pod has none.
+    // The interception rules are removed with the namespace, so a recreated pod has no such rules.
     node.run(|| node.pods.teardown("uid-a")).unwrap();
     assert!(!namespace::exists(&path));
     let again = node.pod("uid-a", "10.42.0.2");

@@ -38,7 +38,8 @@ fn serve(namespace: &Path, name: &'static str) {
     });
 }
 
-/// Creates two nodes at `fd98:N::2` in separate subnets, each with a pod at host number 2 of its pod CIDRs.
+/// Creates two nodes at `fd98:N::2` in separate subnets. Each node has one pod, whose addresses have host number 2 in
+/// the node's pod CIDRs.
 fn routed_nodes(lab: &mut Lab, with_ipv4: bool) -> [(Node, PathBuf); 2] {
     run_in(&lab.machine, PodNetwork::forward_ipv6)
         .unwrap()
@@ -101,7 +102,8 @@ fn ipv6_only_pods_connect_through_vxlan() {
     stream.unwrap().unwrap().write_all(&[7; 200_000]).unwrap();
     assert_eq!(sink.join().unwrap(), 200_000);
 
-    // Node ports reach the remote pod, and also a host that has no route to pod CIDRs.
+    // Node ports work for two kinds of endpoint: the pod on the remote node, and a host that has no route to the pod
+    // CIDRs.
     serve(&lab.machine, "router");
     let rule = |node_port: u16, to: &str| ServiceRule {
         name: to.to_owned(),

@@ -23,7 +23,7 @@ fn pod_network_setup_list_and_teardown() {
         (found[0].pod_uid.as_str(), found[0].address, &found[0].netns),
         ("uid-a", Some(ip("10.42.0.2").into()), &path)
     );
-    // The pod has its own loopback interface, and it can connect to its node and vice versa.
+    // The pod has its own loopback interface. The node can connect to the pod, and the pod can connect to the node.
     serve_tcp(&path, 80, "pod");
     assert_eq!(call(&path, "127.0.0.1", 80).unwrap().0, "pod");
     assert_eq!(
@@ -35,7 +35,7 @@ fn pod_network_setup_list_and_teardown() {
         call(&path, "10.99.0.2", 81).unwrap(),
         ("node".into(), "10.42.0.2".into())
     );
-    // A different address recreates the network.
+    // Setting up the pod with a different address recreates its network.
     node.pod("uid-a", "10.42.0.9");
     let found = node.run(|| node.pods.list()).unwrap();
     assert_eq!(found[0].address, Some(ip("10.42.0.9").into()));

@@ -17,7 +17,8 @@ use trireme_network::{
     ServiceRulesConfig, run_in,
 };
 
-/// Timeout for connections that are expected to fail. It is long enough for a local connection to succeed.
+/// Timeout for connections that are expected to fail. The timeout is long enough that an allowed local connection would
+/// succeed.
 const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
 const PORTS: [u16; 3] = [53, 80, 8080];
 
@@ -128,7 +129,8 @@ fn kernel_matches_reference_model() {
     for seed in 0..100 {
         let mut rng = Rng(seed);
         let mut policies = rng.policies();
-        // Later steps keep the rules and change only the pods, which are set elements.
+        // The steps after the first keep the same policy rules. They change only the selected pods and the peer pods,
+        // which are set elements.
         for step in 0..3 {
             let report = node.run(|| kernel.sync(&policies)).unwrap();
             if step == 2 && !policies.chains[0].policies.is_empty() {
@@ -137,7 +139,7 @@ fn kernel_matches_reference_model() {
             for (socket, to) in served.iter().zip(0..) {
                 let (to, port) = (address(to / 3), PORTS[to % 3]);
                 for (from, sender) in senders.iter().enumerate() {
-                    // A denied packet either fails to send or is silently dropped.
+                    // Ignore the result, because sending a denied packet either fails or drops the packet silently.
                     let _ = sender.send_to(&[from as u8], (to, port));
                 }
                 marker.send_to(&[9], (to, port)).unwrap();

@@ -101,7 +101,8 @@ fn count(from: &Path, address: &str, port: u16, calls: usize) -> BTreeMap<String
     counts
 }
 
-/// Two nodes, with pods a, b and c on the first and d on the second. All pods except a run a server.
+/// Two nodes. The pods `a`, `b` and `c` run on the first node, and `d` runs on the second. Every pod except `a` runs a
+/// server.
 struct TwoNodes {
     first: Node,
     second: Node,
@@ -171,7 +172,8 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     let report = sync(&[service("web", "10.43.0.10", &all)]);
     assert!(report.rebuilt);
     assert_eq!(report.conflicts, Vec::<String>::new());
-    // Each of the 3 endpoints should get about 100 of the 300 connections. Allow five standard deviations of 8.2.
+    // Each of the 3 endpoints should get about 100 of the 300 connections. The standard deviation is 8.2, and the test
+    // allows five standard deviations.
     for from in [&two.a, &two.first.namespace] {
         let counts = count(from, "10.43.0.10", 80, 300);
         assert_eq!(counts.len(), 3, "{counts:?}");
@@ -182,7 +184,8 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     }
     // Pod-to-pod traffic keeps its source address.
     assert_eq!(call(&two.a, "10.43.0.10", 80).unwrap().1, "10.42.0.2");
-    // Removing an endpoint replaces the verdict element and deletes one endpoint element.
+    // Removing an endpoint replaces the Service's element in the verdict map and deletes one element from the endpoint
+    // map.
     let report = sync(&[service("web", "10.43.0.10", &all[..2])]);
     assert!(!report.rebuilt);
     assert_eq!((report.added, report.removed), (1, 2));
@@ -193,7 +196,8 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
         (report.added, report.removed, report.rebuilt),
         (0, 0, false)
     );
-    // Add a second Service and remove the first one's endpoints. Its connections are rejected immediately.
+    // Add a second Service and remove all endpoints of the first Service. Connections to the first Service are then
+    // rejected immediately.
     let report = sync(&[
         service("web", "10.43.0.10", &[]),
         service("other", "10.43.0.11", &all[2..]),
@@ -229,7 +233,8 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
             .collect::<Vec<_>>(),
         ["b"]
     );
-    // An external IP never takes a cluster IP or a load balancer's address, even if its Service comes first.
+    // A Service cannot take over another Service's cluster IP or load balancer IP by listing it in `externalIPs`, even
+    // if its rule comes first.
     let balancer_ip = ip("10.43.0.77");
     let mut thief = service("a-thief", "10.43.0.12", &all[1..]);
     thief.external_ips = vec![ip("10.43.0.10"), balancer_ip];
@@ -316,7 +321,7 @@ fn session_affinity_survives_scaling() {
     let first = (inside(), outside());
     assert!(!sync(sticky(&rotated, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
-    // Affinity survives table rebuilds, both from adding many endpoints and from an agent restart.
+    // Affinity survives table rebuilds, whether they are caused by adding many endpoints or by an agent restart.
     let many: Vec<String> = (5..30).map(|last| format!("10.42.0.{last}")).collect();
     let many = many.iter().map(|address| (address.as_str(), true));
     let many: Vec<_> = many.chain(rotated).collect();
@@ -326,7 +331,7 @@ fn session_affinity_survives_scaling() {
     let mut sync = |desired: ServiceRule| two.first.run(|| kernel.sync(&[desired])).unwrap();
     assert!(sync(sticky(&rotated, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
-    // A client whose endpoint is removed immediately gets another one and stays with it.
+    // A client whose endpoint is removed immediately gets another endpoint and keeps using the new endpoint.
     let address_of = |name: &str| match name {
         "b" => "10.42.0.3",
         "c" => "10.42.0.4",
@@ -353,7 +358,8 @@ fn session_affinity_survives_scaling() {
         std::thread::yield_now();
     }
     let third = inside();
-    // One random choice among three endpoints may repeat the previous one, but forty in a row practically cannot.
+    // A random choice among three endpoints may pick the previous endpoint again, but that is practically impossible
+    // forty times in a row.
     let changed = (0..40).any(|_| {
         while has_affinity_entry() {
             std::thread::yield_now();
@@ -462,7 +468,7 @@ fn node_ports_serve_external_clients() {
         assert_eq!(counts.len(), 2, "{node}: {counts:?}");
         assert!(refused(&two.outside, node, 30081));
     }
-    // The node SNATs node port traffic to its own address, including for pods on other nodes.
+    // The node SNATs node port traffic to its own address, even if the endpoint is a pod on another node.
     let through_one = |_| call(&two.outside, "10.99.0.2", 30080).unwrap();
     let to_d = (0..60)
         .map(through_one)
@@ -505,7 +511,8 @@ fn node_ports_serve_external_clients() {
     });
     let error = result.unwrap().unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
-    // The node and its pods cannot try another node, so they reach the remote endpoint.
+    // Connections from the node and its pods have no load balancer that could try another node, so they are sent to the
+    // remote endpoint.
     for affinity in [Affinity::None, Affinity::ClientIp { timeout_s: 60 }] {
         web.affinity = affinity;
         two.first

@@ -18,7 +18,7 @@ use trireme_network::{
 
 /// Timeout for connections that are expected to fail.
 const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
-/// Size of a reply with many full-sized segments, which exceed the tunnel's MTU.
+/// Size of a large reply. It consists of many full-sized TCP segments, each of which exceeds the tunnel's MTU.
 const LARGE_REPLY_BYTES: usize = 200_000;
 
 const ROUTER: &str = "
@@ -89,8 +89,9 @@ fn service<A: Address>(cluster_ip: A, node_port: u16, endpoint: Endpoint<A>) -> 
     }
 }
 
-/// Returns Services of one IP family, all with an endpoint on node 1. Port 80 is an ordinary Service with a load
-/// balancer, 81 has `externalTrafficPolicy: Local`, 82 sends a large reply, and 83 is served from the host network.
+/// Returns Services of one IP family, each with an endpoint on node 1. The Service on port 80 is an ordinary Service
+/// with a load balancer. Port 81 has `externalTrafficPolicy: Local`, port 82 sends a large reply, and port 83 is served
+/// from the host network.
 fn services<A: Address>(
     [cluster_ip, balancer, pod, host]: [A; 4],
     local: bool,
@@ -114,7 +115,7 @@ fn services<A: Address>(
     ]
 }
 
-/// Two dual-stack nodes with one pod each and a client, each machine in its own subnet.
+/// Two dual-stack nodes with one pod each, and an external client. Each of the three machines is in its own subnet.
 struct Subnets {
     nodes: [Node; 2],
     pods: [PathBuf; 2],
@@ -212,7 +213,7 @@ impl Subnets {
         assert!(counter.contains("packets 0 "), "{counter}");
     }
 
-    /// Checks every path to node 1, and the client address that the server sees on each.
+    /// Checks every network path to node 1, and the client address that the server sees on each path.
     fn assert_reachable(&self) {
         let (client, node, pod) = (&self.client, &self.nodes[0].namespace, &self.pods[0]);
         for (from, address, port, expected_client) in [

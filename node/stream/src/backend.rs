@@ -28,7 +28,7 @@ pub struct StreamOptions {
     pub tty: bool,
 }
 
-/// Error for an exec or attach request that selects no stream. The message is Kubernetes' own.
+/// Error for an exec or attach request that selects no stream. The message is the same as in Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("you must specify at least 1 of stdin, stdout, stderr")]
 pub struct NoStreams;
@@ -65,21 +65,21 @@ pub struct BackendError(pub String);
 
 /// An exec'd process or an attachment to a container. Dropping it tells the backend that the session has ended.
 pub struct Process {
-    /// The process's stdin. It is shut down when the client closes its own.
+    /// The process's stdin. It is shut down when the client closes its stdin stream.
     pub stdin: Option<Writer>,
     pub stdout: Option<Reader>,
     pub stderr: Option<Reader>,
-    /// Channel for terminal resize events. Events are dropped if it is full.
+    /// Channel for terminal resize events. Events are dropped if the channel is full.
     pub resize: Option<mpsc::Sender<TerminalSize>>,
-    /// Resolves to the exit code. This can happen before all output has been read, in which case the session drains the
-    /// rest.
+    /// Resolves to the exit code. The future can resolve before all output has been read, in which case the session
+    /// drains the remaining output.
     pub exit: Pin<Box<dyn Future<Output = Result<i32, BackendError>> + Send>>,
 }
 
 /// Starts the process for an exec, or attaches to a container.
 pub trait ExecBackend: Send + 'static {
-    /// Starts the process once the client's streams are open. It only needs to provide the streams requested in
-    /// `streams`.
+    /// Starts the process. This is called once the client's streams are open. The returned `Process` only needs to
+    /// provide the streams requested in `streams`.
     fn start(
         self,
         streams: StreamOptions,

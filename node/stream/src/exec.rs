@@ -26,9 +26,11 @@ use crate::{
 /// Maximum size of one read from the process, the same as kubectl's copy buffer.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// How long to wait for more output after the process has exited, if a child still holds its output open.
+/// How long to wait for more output after the process has exited, if one of its child processes still holds stdout or
+/// stderr open.
 const OUTPUT_IDLE_AFTER_EXIT: Duration = Duration::from_secs(2);
-/// How long a process may keep consuming its input after the client disconnects, before it is terminated.
+/// How long a process may keep reading its input after the client disconnects. After this period, the process is
+/// terminated.
 pub(crate) const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Timeout for the client to open its streams, as in the kubelet.
@@ -329,7 +331,7 @@ async fn forward_resizes(
             buffer.drain(..read);
         }
         if let Some(size) = newest {
-            // If the queue is full, drop this size. The next resize event corrects the terminal.
+            // If the queue is full, drop this resize event. The next resize event sets the correct terminal size.
             let _ = to.try_send(size);
         }
     }

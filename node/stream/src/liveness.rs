@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Idle timeout for a closing connection. A peer that is still reading buffered data sends pings or window updates more
-/// often than this. Dropping the connection earlier would lose the data that the peer has not read.
+/// Idle timeout for a closing connection. A peer that is still reading buffered data sends pings or window updates at
+/// shorter intervals than this timeout. Dropping the connection earlier would lose the data that the peer has not read.
 const CLOSE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time of the last message received from the peer.

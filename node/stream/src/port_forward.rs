@@ -29,8 +29,8 @@ const SPDY_PROTOCOLS: &[&str] = &["portforward.k8s.io"];
 const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 const WEBSOCKET_PROTOCOLS: &[&str] = &[TUNNEL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
 
-/// Maximum ports per WebSocket. Each needs two channels, and the base64 protocol has a limited number of channel
-/// characters.
+/// Maximum number of ports per WebSocket. Each port needs two channels. The base64 protocol encodes a channel number as
+/// one character, which limits the number of channels.
 const MAX_PORTS: usize = 40;
 
 /// Timeout for the second stream of a pair to arrive, as in the kubelet.
@@ -38,9 +38,9 @@ const PAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of incomplete stream pairs. Clients create their pairs one at a time.
 const MAX_UNPAIRED: usize = 64;
 const CHUNK_BYTES: usize = 32 * 1024;
-/// How long a forwarded connection may block the session's other connections, because the pod does not read its data,
-/// before it is closed. Kubernetes clients have no per-stream flow control, so the session can only wait for that
-/// connection or drop it.
+/// How long a stalled connection may block the other connections of its session before it is closed. A forwarded
+/// connection stalls when the pod stops reading from it. Kubernetes clients have no per-stream flow control, so the
+/// session can only wait for the stalled connection or drop it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Identifies the pod in error messages.
@@ -189,7 +189,7 @@ where
     let session = async move {
         let backend = Arc::new(backend);
         let options = Arc::new(options);
-        // Owns the forwarding tasks, so that they are aborted with the session.
+        // This set owns the forwarding tasks, so that the tasks are aborted when the session ends.
         let mut forwards = JoinSet::new();
         let open = TaskTracker::new();
         let mut unpaired = Unpaired::default();
@@ -240,7 +240,8 @@ struct Pair {
 
 #[derive(Default)]
 struct Unpaired {
-    /// Incomplete pairs by request ID: port, arrival time, data stream and error stream.
+    /// Incomplete stream pairs, keyed by request ID. Each value holds the port, the arrival time, the data stream and
+    /// the error stream.
     waiting: BTreeMap<String, (u16, Instant, Option<spdy::Stream>, Option<spdy::Stream>)>,
 }
 
@@ -263,7 +264,8 @@ impl Unpaired {
         else {
             return Added::Rejected("the port header is missing or invalid");
         };
-        // Old clients send no request ID. Their data stream's ID is that of its error stream plus two.
+        // Old clients send no request ID. Their streams are paired by stream ID instead: the data stream's ID is the
+        // error stream's ID plus two.
         let request = match stream.header("requestID") {
             Some(request) => request.to_owned(),
             None if kind == "error" => stream.id().to_string(),
@@ -320,11 +322,12 @@ impl Unpaired {
     }
 }
 
-/// Copies the client's data to the pod, then closes that direction.
+/// Copies the client's data to the pod, then closes the write half of the connection to the pod. `open` counts the
+/// session's connections.
 ///
 /// # Errors
 /// Returns the error from writing to the pod, or `TimedOut` if the pod stops reading while the session has other
-/// connections. `open` counts the session's connections.
+/// connections.
 async fn copy_to_pod(
     mut input: mpsc::Receiver<Bytes>,
     mut pod: impl AsyncWrite + Unpin,
@@ -336,7 +339,7 @@ async fn copy_to_pod(
                 Ok(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(error),
-                // The connection only blocks the session's reader if its queue is full.
+                // This connection blocks the session's reader only if the connection's input queue is full.
                 Err(_) if input.capacity() == 0 && open.len() > 1 => {
                     let cause = format!(
                         "the pod read no data for {} s, which blocked the session's other connections",
@@ -403,8 +406,8 @@ async fn forward<P: PortForwardBackend>(
                 Ok(()) => None,
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                     tracing::warn!(pod = options.pod, port, %error, "closed a stalled port-forward connection");
-                    // A single WebSocket channel cannot be closed, so an error message is the only way to signal its
-                    // end.
+                    // A WebSocket channel cannot be closed individually, so an error message is the only way to tell
+                    // the client that this connection has ended.
                     matches!(data, Outgoing::Channel { .. }).then(|| error.to_string())
                 }
                 Err(error) => {

@@ -55,8 +55,8 @@ pub(crate) fn header_values<'a>(
         .filter(|word| !word.is_empty())
 }
 
-/// Returns the client's first protocol that is in `supported`. A client that offers none gets the first version, whose
-/// name is empty.
+/// Returns the first protocol offered by the client that is in `supported`. A client that offers no protocol gets the
+/// original protocol version, whose name is the empty string.
 pub(crate) fn negotiate<'k>(offered: &[&str], supported: &[&'k str]) -> Option<&'k str> {
     if offered.is_empty() {
         return supported.iter().copied().find(|name| name.is_empty());

@@ -41,7 +41,8 @@ const CLOSE: u8 = 255;
 const QUEUED_MESSAGES: usize = 16;
 /// Capacity of each channel's input queue.
 const QUEUED_INPUT: usize = 16;
-/// Maximum size of a client message, which may contain its entire input. A larger message closes the connection.
+/// Maximum size of a client message. A client may send its entire input in one message. A larger message closes the
+/// connection.
 const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 /// Buffer size between a tunneled SPDY session and its WebSocket.
 const TUNNEL_BYTES: usize = 64 * 1024;

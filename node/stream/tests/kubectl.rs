@@ -1,7 +1,7 @@
 //! Compatibility tests that run real kubectl against a fake API server with one pod.
 //!
-//! They use the `kubectl` on `PATH` and any binaries in the colon-separated `TRIREME_KUBECTL`. If there are none, the
-//! tests print a skip message and pass.
+//! The tests use the `kubectl` on `PATH` and any binaries in the colon-separated `TRIREME_KUBECTL`. If no kubectl
+//! binary is found, the tests print a skip message and pass.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -222,8 +222,8 @@ impl Api {
         command
     }
 
-    /// Runs kubectl, and retries if it hits a race in kubectl 1.32 and earlier: the client may read data before it has
-    /// created its streams, and then discards the data and logs "Unknown stream id".
+    /// Runs kubectl, and retries if the run hits a race condition in kubectl 1.32 and earlier. In that race, kubectl
+    /// reads data before it has created its streams, discards the data, and logs "Unknown stream id".
     fn run(&self, client: &Client, arguments: &[&str], input: &[u8]) -> Output {
         loop {
             let output = self.run_once(client, arguments, input);

@@ -1,14 +1,14 @@
 //! Generated protobuf types for the parts of Envoy's API that Trireme uses.
 //!
-//! `envoy.txt` lists the names, numbers and types of the fields. `generate.py` extracts it from Envoy's sources and
-//! defines which messages are included. The output is the message types, in modules named after their protobuf
-//! packages, the xDS and rate limit services, and [`DESCRIPTORS`].
+//! `envoy.txt` lists the names, numbers and types of the fields. `generate.py` extracts `envoy.txt` from Envoy's
+//! sources and defines which messages are included. This crate provides the message types (in modules named after their
+//! protobuf packages), the xDS and rate limit services, and [`DESCRIPTORS`].
 //!
 //! The hand-written `others.txt` has the few fields that the proxy uses from Istio's stats filter, OpenTelemetry spans
 //! and the SPIFFE Workload API.
 //!
-//! Invariant: each Envoy message has all its fields, so any field that is set can be detected. A field whose message
-//! type is never inspected is represented as bytes.
+//! Invariant: each included Envoy message has all of its fields, so the proxy can detect any field that the control
+//! plane sets. A field whose message type the proxy never inspects is represented as bytes.
 //!
 //! The fields are interpreted in `trireme-xds`.
 

@@ -4,8 +4,8 @@
 //! hash, subset labels and previously attempted hosts. Output: a host. The algorithms follow Envoy's
 //! `load_balancing_policies`, ketama for ring hash, and Google's Maglev paper.
 //!
-//! A balancer is rebuilt only when the health of its hosts changes. Selecting a host takes one lock and, except for
-//! ring hash, no search.
+//! A balancer is rebuilt only when the health of its hosts changes. Selecting a host acquires one lock. Only the ring
+//! hash policy also needs a search.
 
 mod balancer;
 mod edf;
@@ -43,7 +43,7 @@ pub struct LbContext<'a> {
     pub avoid_tried: bool,
     /// Whether to avoid canary hosts, whose `canary` label is `true`.
     pub omit_canary: bool,
-    /// Maximum number of times that selection is repeated when it returns a host to avoid.
+    /// Maximum number of times that host selection is repeated because it returned a host that should be avoided.
     pub max_reselections: u32,
     /// If set to `n`, the priorities of previously attempted hosts are avoided, and the set of avoided priorities is
     /// updated every `n` attempts (Envoy's `previous_priorities`).

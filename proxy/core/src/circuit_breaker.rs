@@ -112,8 +112,8 @@ impl CircuitBreaker {
         }
     }
 
-    /// Returns true if the limit is reached. As in Envoy's gauges, a limit of zero only counts as open while the
-    /// resource is in use.
+    /// Returns true if the circuit breaker is open, which means that the limit is reached. As in Envoy's gauges, a
+    /// circuit breaker with a limit of zero counts as open only while the resource is in use.
     #[must_use]
     pub fn is_open(&self, priority: Priority, resource: Resource) -> bool {
         let current = self.current(priority, resource);
@@ -154,8 +154,8 @@ impl CircuitBreaker {
         Some(self.permit(priority, resource))
     }
 
-    /// Acquires a slot regardless of the limit. A connection pool that has no connections may always open one, because
-    /// its pending requests would otherwise wait forever.
+    /// Acquires a slot regardless of the limit. A connection pool that has no connections may always open one
+    /// connection, because its pending requests would otherwise wait forever.
     pub fn force_acquire(&self, priority: Priority, resource: Resource) -> Permit {
         self.counts
             .counter(priority, resource)

@@ -31,12 +31,13 @@ pub(crate) struct AllowedOrigin {
 pub(crate) enum Verdict {
     /// The request continues, and its response gets these CORS headers, if any.
     Continue(Option<AllowedOrigin>),
-    /// The request is a preflight. The proxy responds with 200, these headers and the origin's CORS headers.
+    /// The request is a preflight request. The proxy responds with 200, the given headers and, if the origin is
+    /// allowed, the CORS headers for that origin.
     Preflight(Headers, Option<AllowedOrigin>),
 }
 
-/// Evaluates the CORS policies for a request. `policies` is ordered from most to least specific, and `random_value` is
-/// the request's random value.
+/// Evaluates the CORS policies for a request. `policies` is ordered from most to least specific. `random_value` is the
+/// per-request random number that decides whether the request is in the fraction for which a policy is enforced.
 pub(crate) fn decide(
     policies: &[&Arc<CorsPolicy>],
     head: &RequestHead,

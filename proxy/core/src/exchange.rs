@@ -110,7 +110,8 @@ struct Forwarding {
     retries: Option<RetryState>,
     attempts: u32,
     current: Option<ActiveAttempt>,
-    /// The host of the most recent attempt for which one was selected.
+    /// The host of the most recent attempt for which a host was selected. The field is cleared when such an attempt
+    /// starts, and set when the attempt gets an upstream stream or is reset for a reason other than overflow.
     last_host: Option<Arc<Host>>,
     route_deadline: Option<Nanos>,
     set_cookies: Vec<HeaderValue>,
@@ -129,7 +130,8 @@ pub struct Exchange {
     /// Whether the request arrived with an `x-envoy-*` control header.
     has_control_headers: bool,
     upgrade: Option<Box<str>>,
-    /// The request's random value, which decides fractional matches and weighted clusters.
+    /// A random number that is drawn once per request. It decides fractional route matches and the choice among
+    /// weighted clusters.
     random_value: u64,
     started_at: Nanos,
     start_unix_nanos: u64,
@@ -161,7 +163,7 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// Returns the request head as it is currently sent upstream.
+    /// Returns the request head in its current form, which is the form that is sent upstream.
     #[must_use]
     pub fn head(&self) -> &RequestHead {
         &self.head
@@ -263,7 +265,8 @@ impl Exchange {
         by_route.or_else(|| self.cluster()?.config.origin.as_ref())
     }
 
-    /// Records body activity in either direction for the idle timeouts. Cheap enough to call for every chunk.
+    /// Records body activity in either direction, which resets the idle timeouts. This method is cheap enough to call
+    /// for every chunk.
     pub fn touch(&mut self, now: Nanos) {
         self.last_activity = now;
         if let Some(current) = self

@@ -94,7 +94,7 @@ pub fn delay(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) ->
                 .then(|| Duration::from_millis(millis))?
         }
     };
-    // Envoy counts whole milliseconds, so a shorter delay is ignored.
+    // Envoy measures delays in whole milliseconds, so a delay of less than 1 ms is ignored.
     (delay >= Duration::from_millis(1)).then_some(delay)
 }
 
@@ -129,7 +129,7 @@ pub fn abort(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) ->
     }
 }
 
-/// Returns the fraction that a request header specifies, capped at the configured one.
+/// Returns the fraction that a request header specifies, capped at the configured fraction `share`.
 fn requested_fraction(share: Fraction, head: &RequestHead, name: &str) -> Fraction {
     let requested = head
         .first(name)

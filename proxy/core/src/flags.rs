@@ -9,11 +9,12 @@ use std::hash::{Hash, Hasher};
 #[derive(Clone, Copy, Default)]
 pub struct Flags {
     bits: u32,
-    /// The insertion order: five bits per flag that hold its number plus one, with the first flag in the lowest bits.
+    /// The order in which the flags were set. Each flag takes five bits, which hold the flag's number plus one. The
+    /// first flag is in the lowest bits.
     order: u64,
 }
 
-/// Maximum number of flags whose order is recorded. No request sets nearly as many.
+/// Maximum number of flags whose order is recorded. Real requests set far fewer flags.
 const MAX_ORDERED_FLAGS: u32 = 12;
 
 impl PartialEq for Flags {

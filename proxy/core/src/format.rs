@@ -60,7 +60,8 @@ impl Format {
         }
     }
 
-    /// Returns the operator if the format consists of exactly one. JSON access logs keep the type of such a value.
+    /// Returns the operator if the format consists of exactly one operator and no text. For such a format, JSON access
+    /// logs keep the type of the value instead of converting it to a string.
     #[must_use]
     pub fn as_operator(&self) -> Option<&Operator> {
         match self.segments.as_slice() {

@@ -41,7 +41,8 @@ pub(crate) fn request_hash(
             HashSource::FilterState(_) => None,
         };
         if let Some(next) = next {
-            // Rotate the previous hash, so that identical policies do not cancel each other out.
+            // Rotate the previous hash before the XOR. Otherwise the equal hashes of two identical policies would
+            // cancel each other out.
             hash = Some(hash.map_or(0, |before| before.rotate_left(1)) ^ next);
         }
         if policy.terminal && hash.is_some() {

@@ -7,8 +7,8 @@ use http::{HeaderName, HeaderValue, Method};
 
 use crate::headers::Headers;
 
-/// A request without its body. The runtime moves the `host` header into `authority`, so that the value is stored only
-/// once.
+/// A request without its body. The runtime moves the `host` header into the `authority` field, so that the value is
+/// stored only once.
 #[derive(Clone, Debug)]
 pub struct RequestHead {
     /// The request method.
@@ -37,7 +37,8 @@ impl RequestHead {
         })
     }
 
-    /// Returns the authority as a string, which is empty if it is missing or not visible ASCII.
+    /// Returns the authority as a string. The string is empty if the authority is missing or contains characters other
+    /// than visible ASCII.
     #[must_use]
     pub fn authority(&self) -> &str {
         self.authority.to_str().unwrap_or("")

@@ -8,8 +8,8 @@ use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::rewrite::{set_authority, set_path};
 
-/// Applies the changes of one configuration level to a request: removals, then overwrites, then appends. All values are
-/// computed before any header is added.
+/// Applies the header changes of one configuration level, such as a route or a virtual host, to a request: removals,
+/// then overwrites, then appends. All values are computed before any header is added.
 pub(crate) fn change_request(
     changes: &HeaderChanges,
     head: &mut RequestHead,
@@ -56,7 +56,7 @@ pub(crate) fn change_request(
     }
 }
 
-/// Applies the changes of one configuration level to a response.
+/// Applies the header changes of one configuration level, such as a route or a virtual host, to a response.
 pub(crate) fn change_response(
     changes: &HeaderChanges,
     headers: &mut Headers,

@@ -135,7 +135,7 @@ impl Headers {
         self.0.push((name.name(), value));
     }
 
-    /// Replaces all values of a header with `value`, at the position of the first one.
+    /// Replaces all values of a header with `value`, which takes the position of the first existing value.
     pub fn insert(&mut self, name: impl IntoHeaderName, value: HeaderValue) {
         let name = name.name();
         let Some(at) = self.position(0, &name) else {

@@ -97,8 +97,9 @@ impl Verifier<'_> {
         }
     }
 
-    /// Evaluates a `requires_any` list. If the list contains requirements other than `AllowMissing` and
-    /// `AllowMissingOrFailed`, those two only determine which failures of the other requirements are tolerated.
+    /// Evaluates a `requires_any` list. If the list contains other requirements besides `AllowMissing` and
+    /// `AllowMissingOrFailed`, then `AllowMissing` and `AllowMissingOrFailed` are not evaluated on their own. They only
+    /// determine which failures of the other requirements are tolerated.
     fn verify_any(&mut self, requirements: &[Requirement]) -> Result<(), JwtError> {
         let strict = requirements.iter().filter(|it| {
             !matches!(
@@ -133,8 +134,8 @@ impl Verifier<'_> {
         }
     }
 
-    /// Verifies the tokens in all locations of these issuers. Every token must be valid, because the application might
-    /// otherwise use an invalid one.
+    /// Verifies the tokens found in all token locations of `issuers`. Every token must be valid, because the
+    /// application might otherwise use an invalid token.
     fn verify_tokens(&mut self, issuers: &[Arc<Issuer>], lenient: bool) -> Result<(), JwtError> {
         let mut found: Vec<(&TokenLocation, String)> = Vec::new();
         for location in issuers.iter().flat_map(|issuer| &issuer.locations) {

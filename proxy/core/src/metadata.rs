@@ -1,4 +1,4 @@
-//! Envoy's dynamic metadata, through which filters pass values to later filters, and its matchers.
+//! Envoy's dynamic metadata, through which filters pass values to later filters, and the matchers for this metadata.
 
 use std::sync::Arc;
 
@@ -19,7 +19,8 @@ impl Metadata {
         self.0.push((filter, key, value));
     }
 
-    /// Returns the value at a path of keys into nested objects.
+    /// Returns the value that `path` refers to in the namespace `filter`. Each element of `path` is a key into the next
+    /// nested object.
     #[must_use]
     pub fn get(&self, filter: &str, path: &[Arc<str>]) -> Option<&Value> {
         let (first, rest) = path.split_first()?;
@@ -57,7 +58,7 @@ impl MetadataMatcher {
 /// A condition on a metadata value. An absent value never matches.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ValueMatch {
-    /// Matches any value if true. As in Envoy, it matches nothing if false.
+    /// `Present(true)` matches any value. As in Envoy, `Present(false)` matches nothing.
     Present(bool),
     /// Matches JSON null.
     Null,

@@ -1,5 +1,5 @@
-//! A hash index from names to positions. A lookup takes one hash and almost always one comparison. Ordered maps are
-//! slow for cluster names, which share long prefixes such as `outbound|80||`.
+//! A hash index from names to positions. A lookup takes one hash and almost always one comparison. An ordered map would
+//! be slow for cluster names, because each of its comparisons has to scan a long shared prefix such as `outbound|80||`.
 
 use std::sync::Arc;
 

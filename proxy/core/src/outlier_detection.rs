@@ -1,12 +1,12 @@
 //! Outlier detection: ejects failing hosts from load balancing and later un-ejects them.
 //!
-//! Consecutive failures eject a host immediately, when the count equals its threshold. Success rate and failure
-//! percentage checks and un-ejection run in the periodic sweep. The rules follow Envoy's `outlier_detection_impl.cc`
-//! and its reference documentation.
+//! A host is ejected immediately when its count of consecutive failures equals the threshold. The periodic sweep checks
+//! success rates and failure percentages, and un-ejects hosts. The rules follow Envoy's `outlier_detection_impl.cc` and
+//! its reference documentation.
 //!
-//! **Invariants:** after every ejection, 100 × ejected ≤ `max_ejection_percent` × hosts, except for the one host that
-//! `always_eject_one_host` allows. A host is un-ejected only by a sweep, and not before min(base × n, max) + jitter has
-//! passed since its ejection.
+//! **Invariants:** after every ejection, 100 × ejected hosts ≤ `max_ejection_percent` × all hosts, except for the one
+//! host that `always_eject_one_host` allows. A host is un-ejected only by a sweep, and not before min(base ejection
+//! time × the host's multiplier, maximum ejection time) + jitter has passed since its ejection.
 
 mod monitor;
 mod sweep;
@@ -47,7 +47,8 @@ pub enum Reason {
     Consecutive5xx,
     /// Too many consecutive 502, 503 or 504 responses.
     ConsecutiveGatewayFailure,
-    /// Too many consecutive local origin failures.
+    /// Too many consecutive local origin failures: failures that the proxy detects itself, such as timeouts and failed
+    /// connections.
     ConsecutiveLocalOriginFailure,
     /// The success rate is too far below the cluster's mean.
     SuccessRate,
@@ -146,7 +147,8 @@ const REASONS: [(Reason, &str, &str); 7] = [
 ];
 
 impl Counters {
-    /// Returns all counters in a fixed order, each with Envoy's name after `cluster.NAME.outlier_detection.`.
+    /// Returns all counters in a fixed order. Each name is the part of Envoy's stat name that follows
+    /// `cluster.NAME.outlier_detection.`.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let total = self.enforced.iter().map(read).sum();
@@ -165,7 +167,7 @@ impl Counters {
     }
 
     fn add(counters: &[AtomicU64; REASONS.len()], reason: Reason) {
-        // `REASONS` lists the reasons in declaration order.
+        // `REASONS` lists the reasons in declaration order, so a reason's discriminant is its index.
         counters[reason as usize].fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -177,7 +179,8 @@ struct State {
     next_sweep: Nanos,
 }
 
-/// The outlier detector of one cluster. Any worker can report results to it. Only ejections and sweeps take its lock.
+/// The outlier detector of one cluster. Any worker can report results to the detector. Only ejections and sweeps take
+/// the detector's lock.
 #[derive(Debug)]
 pub struct Detector {
     config: OutlierDetection,
@@ -233,7 +236,8 @@ impl Detector {
         self.lock().next_sweep
     }
 
-    /// Replaces the host set. Remaining hosts keep their state, and a removed host stops counting as ejected.
+    /// Replaces the host set. Hosts that remain in the set keep their state, and a removed host stops counting as
+    /// ejected.
     pub fn set_hosts(&self, hosts: Vec<Arc<Host>>) {
         let mut state = self.lock();
         state.ejected = count_ejected(&hosts);
@@ -241,7 +245,8 @@ impl Detector {
         self.generation.fetch_add(1, Ordering::Release);
     }
 
-    /// Records the result of a request to `host`, and ejects the host if that reaches a consecutive failure threshold.
+    /// Records the result of a request to `host`, and ejects the host if its consecutive failures now reach a
+    /// threshold.
     pub fn report(
         &self,
         host: &Arc<Host>,

@@ -1,5 +1,5 @@
 //! Deliberately planted bugs that the simulator must detect, each behind a runtime switch. Only the simulator and tests
-//! enable them. The switches exist in every build, so that the simulated code is the code that ships.
+//! enable the bugs. The switches exist in every build, so that the simulator runs the same code as a release.
 
 use std::cell::Cell;
 
@@ -29,11 +29,11 @@ pub enum Bug {
     BudgetOverflow = 1 << 7,
     /// Routes are updated before the clusters that they refer to. Property: configuration is never partially applied.
     NonAtomicSubsetSwitch = 1 << 8,
-    /// Any certificate of the mesh is accepted as the endpoint's identity. Property: requests reach only their intended
-    /// workload.
+    /// Any certificate issued in the mesh is accepted from an endpoint, regardless of the identity in it. Property:
+    /// requests reach only their intended workload.
     AnyServerIdentity = 1 << 9,
-    /// A workload certificate is not renewed until the stream that delivered it ends. Property: no certificate expires
-    /// while the servers are reachable.
+    /// A workload certificate is not renewed until the stream that delivered the certificate has ended. Property: no
+    /// certificate expires while the control plane servers are reachable.
     NoRenewal = 1 << 10,
     /// Plaintext connections are served by the TLS filter chain. Property: no client without an identity reaches a
     /// workload with strict mTLS.

@@ -84,8 +84,8 @@ impl ShadowResult {
         if self.denied { "denied" } else { "allowed" }
     }
 
-    /// Writes the result to dynamic metadata for later filters. Istio uses it to select the requests that are sent to
-    /// an ext_authz provider.
+    /// Writes the result to dynamic metadata for later filters. Istio uses this metadata to select the requests that
+    /// are sent to an ext_authz provider.
     pub fn write_metadata(&self, filter: &'static str, metadata: &mut Metadata) {
         let mut set = |key: &str, value: &str| {
             metadata.set(

@@ -57,8 +57,9 @@ pub struct RetryState {
 }
 
 impl RetryState {
-    /// Creates the retry state for a request and removes its `x-envoy-*` retry headers. Returns `None` if no retry
-    /// condition is set. `has_control_headers` is false if the request cannot have such headers.
+    /// Creates the retry state for a request and removes the request's `x-envoy-*` retry headers. Returns `None` if no
+    /// retry condition is set. `has_control_headers` is false if the request is known to have no `x-envoy-*` retry
+    /// headers.
     pub fn of(
         policy: Option<&Arc<RetryPolicy>>,
         head: &mut RequestHead,
@@ -234,7 +235,7 @@ impl RetryState {
         ClusterStats::inc(&limits.stats.upstream_rq_retry_backoff_exponential);
         let bound = self.backoff_bound_ms;
         let max = millis(self.policy.max_interval).max(1);
-        // As in Envoy, the bound doubles until it reaches the maximum.
+        // As in Envoy, the upper bound of the backoff doubles with each retry until it reaches the maximum.
         self.backoff_bound_ms = if bound < max / 2 { bound * 2 } else { max };
         Decision::After(Duration::from_millis(rng.next_u64() % bound))
     }
@@ -277,7 +278,8 @@ impl RetryState {
         self.on.matches_grpc_status(headers)
     }
 
-    /// Returns the backoff that the response headers specify, or `None` if there is none or it exceeds the maximum.
+    /// Returns the backoff that the response headers specify, or `None` if they specify no backoff or the backoff
+    /// exceeds the maximum.
     fn rate_limited_backoff(&self, headers: &Headers, unix_nanos: u64) -> Option<Duration> {
         let limited = self.policy.rate_limited_back_off.as_ref()?;
         limited.reset_headers.iter().find_map(|reset| {

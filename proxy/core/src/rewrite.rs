@@ -30,7 +30,7 @@ pub(crate) fn set_path(head: &mut RequestHead, path: &str) {
     }
 }
 
-/// Removes a query parameter, and appends it with the new value if there is one.
+/// Removes the query parameter `name`. If `value` is `Some`, appends the parameter again with that value.
 pub(crate) fn set_parameter(head: &mut RequestHead, name: &str, value: Option<&str>) {
     let is_other = |pair: &&str| {
         let raw_name = pair.split('=').next().unwrap_or_default();
@@ -52,7 +52,8 @@ pub(crate) fn set_parameter(head: &mut RequestHead, name: &str, value: Option<&s
     set_path(head, &path);
 }
 
-/// Replaces the authority, and optionally preserves the previous one in `x-forwarded-host` and `x-envoy-original-host`.
+/// Replaces the authority, and optionally preserves the previous authority in `x-forwarded-host` and
+/// `x-envoy-original-host`.
 pub(crate) fn replace_authority(
     head: &mut RequestHead,
     authority: &str,
@@ -99,8 +100,8 @@ pub(crate) fn rewrite_authority(
     let Some(forward) = matched_route.forward() else {
         return;
     };
-    // The weighted cluster's rewrite is applied first, without preserving the original. The route action's rewrite may
-    // override it.
+    // The weighted cluster's host rewrite is applied first, and does not save the original authority in a header. The
+    // route action's host rewrite may then override the result.
     if let Some(literal) = matched_route
         .weighted()
         .and_then(|weighted| weighted.host_rewrite_literal.as_ref())
@@ -152,7 +153,7 @@ fn change_path(head: &mut RequestHead, path: &str, keep_original: bool) {
     set_path(head, path);
 }
 
-/// Returns the path and query string with the part that the route matched replaced by `prefix`.
+/// Returns the request's path and query string, after replacing the part that the route matched with `prefix`.
 fn with_prefix(route: &Route, head: &RequestHead, prefix: &str) -> String {
     let path_and_query = head.path.as_str();
     let matched = match &route.matches.path {
@@ -248,8 +249,8 @@ fn location(redirect: &Redirect, head: &RequestHead) -> String {
     out
 }
 
-/// Returns the request's host for a redirect. The port is dropped if the redirect sets its own, or if it is the default
-/// port of a scheme that changes.
+/// Returns the request's host for use in a redirect location. The port is dropped if the redirect sets its own port, or
+/// if the redirect changes the scheme and the port is the default port of the old scheme.
 fn host_for<'a>(head: &'a RequestHead, scheme: &str, other_port: bool) -> &'a str {
     let host = head.authority();
     let end = if host.starts_with('[') {

@@ -1,7 +1,8 @@
 //! Trace context propagation: reads and writes W3C Trace Context and Zipkin B3 headers.
 //!
-//! The first proxy makes the sampling decision, and all later proxies follow it. Applications may propagate either
-//! header format, so both are read and both are written. If they disagree, W3C takes precedence.
+//! The first proxy on a request's path makes the sampling decision, and all later proxies follow that decision.
+//! Applications may propagate either header format, so both formats are read and written. If the two formats disagree,
+//! W3C takes precedence.
 
 use http::{HeaderName, HeaderValue};
 use rand_core::RngCore;
@@ -37,7 +38,8 @@ struct IncomingContext {
     sampled: Option<bool>,
 }
 
-/// Starts a span and writes it to the headers as the parent of later spans. Returns `None` if the trace is not sampled.
+/// Starts a span and writes its IDs to the headers, so that later spans use it as their parent. Returns `None` if the
+/// trace is not sampled.
 pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) -> Option<SpanIds> {
     let incoming = w3c(headers).unwrap_or_else(|| b3(headers));
     if incoming.sampled == Some(false) {

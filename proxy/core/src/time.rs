@@ -1,4 +1,4 @@
-//! Monotonic time. The caller passes it in; this crate never reads a clock.
+//! Monotonic time. The caller passes in the current time; this crate never reads a clock.
 
 use core::time::Duration;
 

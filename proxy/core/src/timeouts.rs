@@ -46,8 +46,8 @@ fn take_millis(headers: &mut Headers, name: &HeaderName) -> Option<Option<Durati
 }
 
 impl Timeouts {
-    /// Computes the timeouts of a request and removes its `x-envoy-*` timeout headers. `has_control_headers` is false
-    /// if the request cannot have such headers.
+    /// Computes the timeouts of a request and removes the request's `x-envoy-*` timeout headers. `has_control_headers`
+    /// is false if the request is known to have no such headers.
     pub(crate) fn of(
         forward: &RouteForward,
         policy: Option<&RetryPolicy>,
@@ -110,8 +110,8 @@ impl Timeouts {
         self.alt_response = headers.remove(&ALT_RESPONSE).is_some();
     }
 
-    /// Sets the headers that pass the remaining time to the upstream: `x-envoy-expected-rq-timeout-ms`, and
-    /// `grpc-timeout` if the route limits it.
+    /// Sets the headers that pass the remaining time to the upstream: `x-envoy-expected-rq-timeout-ms`, and also
+    /// `grpc-timeout` if the route configures a maximum for that header.
     pub(crate) fn set_upstream_headers(
         &self,
         forward: &RouteForward,
@@ -126,7 +126,7 @@ impl Timeouts {
         if let Some(global) = self.global {
             expected = match global.checked_sub(elapsed) {
                 Some(remaining) if !remaining.is_zero() => expected.min(remaining),
-                // Use 1 ms, because zero would mean unlimited.
+                // No time remains. Use 1 ms, because zero would mean unlimited.
                 _ => Duration::from_millis(1),
             };
         }
@@ -164,7 +164,7 @@ fn grpc_global(head: &RequestHead, max: Duration, offset: Option<Duration>) -> O
     }
 }
 
-/// Returns the maximum stream duration of the route, or else that of the connection manager.
+/// Returns the route's maximum stream duration, falling back to the connection manager's setting.
 pub(crate) fn max_stream_duration(
     hcm: &HttpConnectionManager,
     forward: Option<&RouteForward>,
@@ -192,7 +192,7 @@ pub(crate) fn max_stream_duration(
     hcm.max_stream_duration.and_then(non_zero_millis)
 }
 
-/// Returns the stream idle timeout of the route, or else that of the connection manager.
+/// Returns the route's stream idle timeout, falling back to the connection manager's setting.
 pub(crate) fn stream_idle(
     hcm: &HttpConnectionManager,
     forward: Option<&RouteForward>,

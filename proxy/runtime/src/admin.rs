@@ -1,5 +1,5 @@
-//! Admin and status endpoints: readiness (15021), metrics (15090), the Istio agent's status port with both plus
-//! `/quitquitquit` (15020), and the Envoy admin API (15000).
+//! Admin and status endpoints: readiness (port 15021), metrics (15090), the Istio agent's status port (15020) and the
+//! Envoy admin API (15000). The status port serves readiness, metrics and `/quitquitquit`.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -34,8 +34,8 @@ pub enum Scope {
     Health,
     /// The metrics endpoint.
     Metrics,
-    /// Readiness, metrics and, for loopback clients, `/quitquitquit`, which Jobs written for Istio call when they
-    /// finish.
+    /// Readiness and metrics, plus `/quitquitquit` for loopback clients. Jobs that were written for Istio call
+    /// `/quitquitquit` when they finish.
     Agent,
     /// All endpoints, including those that change the proxy's state.
     All,

@@ -1,5 +1,5 @@
-//! Admin API client that implements `pilot-agent request GET stats`. Istio users run it with `kubectl exec`, because
-//! the proxy container has no shell and no curl.
+//! An admin API client that implements `pilot-agent request GET stats`. Istio users run that command with `kubectl
+//! exec`, because the proxy container has no shell and no curl.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

@@ -1,8 +1,9 @@
-//! Global allocator: mimalloc behind a small per-thread LIFO cache of freed blocks for each small size class.
+//! The global allocator: mimalloc with a small cache of freed blocks in front of it. Each thread has one LIFO list per
+//! small size class.
 //!
-//! A request allocates and frees about thirty blocks. mimalloc hands out every block of a page before it reuses one, so
-//! its blocks are rarely in the CPU cache. The most recently freed block, which this allocator returns first, usually
-//! still is.
+//! A request allocates and frees about thirty blocks. mimalloc hands out every block of a page before it reuses a freed
+//! block, so the blocks that it returns are rarely in the CPU cache. This allocator returns the most recently freed
+//! block first, and that block is usually still in the CPU cache.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -10,7 +11,8 @@ use std::ptr::null_mut;
 
 use mimalloc::MiMalloc;
 
-/// Size classes, as (upper bound, step) pairs. The last range is large enough for a request's state.
+/// The ranges of size classes, as (upper bound, step) pairs. The classes within a range are `step` bytes apart. The
+/// last range is large enough for a request's state.
 const STEPS: [(usize, usize); 3] = [(256, 16), (1024, 64), (MAX_CLASS_BYTES, 256)];
 const MAX_CLASS_BYTES: usize = 2048;
 const CLASS_COUNT: usize = 32;
@@ -22,7 +24,7 @@ const MAX_CACHED_BYTES: usize = 16 * 1024;
 /// The global allocator of the proxy and the servers.
 pub struct Allocator;
 
-/// Free list of one size class. Each block starts with the address of the next.
+/// The free list of one size class. Each free block starts with the address of the next free block.
 struct FreeList {
     top: Cell<*mut u8>,
     bytes: Cell<usize>,
@@ -57,8 +59,8 @@ fn class(layout: Layout) -> Option<(usize, usize)> {
     (layout.align() <= ALIGN).then_some((usize::from(*stack), usize::from(*size)))
 }
 
-/// Returns the layout to request from mimalloc. It is rounded up to the size class, so that any allocation of that
-/// class can reuse the block.
+/// Returns the layout to request from mimalloc. The size is rounded up to its size class, so that any allocation of
+/// that class can reuse the block.
 #[inline]
 fn class_layout(layout: Layout) -> Layout {
     // SAFETY: class sizes are small, and `ALIGN` is a power of two.
@@ -108,14 +110,15 @@ impl FreeList {
         if self.bytes.get() >= MAX_CACHED_BYTES {
             return false;
         }
-        // SAFETY: every size class is large and aligned enough to hold a pointer.
+        // SAFETY: the blocks of every size class have sufficient size and alignment to hold a pointer.
         unsafe { block.cast::<*mut u8>().write(self.top.replace(block)) };
         self.bytes.set(self.bytes.get().wrapping_add(size));
         true
     }
 }
 
-/// Frees the cache when a thread exits. The node proxy starts and stops one thread per pod.
+/// Frees the cache when a thread exits. The node proxy starts and stops one thread per pod, so the cached blocks would
+/// otherwise leak.
 impl Drop for ThreadCache {
     fn drop(&mut self) {
         for stack in &self.0 {

@@ -21,8 +21,8 @@ use crate::h2::{self, Lost};
 use crate::net::{Local, Stream};
 use crate::pool::{HostPool, Lease, PoolError, StreamSlot};
 
-/// Maximum number of times that a request moves to another connection after a draining connection rejected it. This is
-/// safe because nothing was sent.
+/// Maximum number of times that a request is moved to another connection because a draining connection rejected the
+/// request. Moving the request is safe, because no part of it was sent.
 const MAX_CONNECTION_SWITCHES: u32 = 2;
 
 /// An upstream response whose head has arrived and whose body is still streaming.
@@ -33,7 +33,7 @@ pub struct UpstreamResponse {
     pub headers: Headers,
     /// Response body.
     pub body: Body,
-    /// For status 101, the upstream connection and the bytes already read from it.
+    /// For status 101 (Switching Protocols), the upstream connection and the bytes already read from it.
     pub upgrade: Option<(Stream, BytesMut)>,
     /// Resources, such as an HTTP/2 stream slot, that are held until the body ends.
     pub guard: Option<Box<dyn Any>>,
@@ -85,7 +85,7 @@ fn pool_failure(error: PoolError) -> Failure {
 }
 
 impl Attempt {
-    /// Starts an attempt. Also returns its first event if that is available immediately.
+    /// Starts an attempt. Also returns the attempt's first event, if that event is available immediately.
     #[must_use]
     pub fn begin(pool: Rc<HostPool>, cluster: Arc<ClusterState>) -> (Self, Option<Progress>) {
         let (stage, progress) = match pool.acquire_ready(&cluster) {
@@ -236,7 +236,7 @@ fn upstream_response(response: h2::client::UpstreamResponse, slot: StreamSlot) -
     }
 }
 
-/// Resends a request on another connection after the original one stopped accepting new streams.
+/// Resends a request on another connection after the original connection stopped accepting new streams.
 async fn resend(
     pool: Rc<HostPool>,
     cluster: Arc<ClusterState>,

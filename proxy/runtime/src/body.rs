@@ -56,14 +56,16 @@ pub enum Body {
     Boxed(Pin<Box<dyn http_body::Body<Data = Bytes, Error = BodyError>>>),
 }
 
-/// A body with timeouts that must also fire while its receiver is stalled and no frame is polled.
+/// A body with timeouts. The timeouts must also fire while the receiver is stalled, when nothing polls the body for
+/// frames.
 pub trait Timed: http_body::Body<Data = Bytes, Error = BodyError> {
     /// Returns `Ready` when a timeout has aborted the body.
     fn poll_expired(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()>;
 }
 
 impl Body {
-    /// Returns `Ready` when a timeout has aborted the body. A writer calls this while it waits for its peer.
+    /// Returns `Ready` when a timeout has aborted the body. The code that writes the body to a connection calls this
+    /// method while it waits for the peer to accept more data.
     pub(crate) fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<()> {
         match self {
             Self::Timed(body) => body.as_mut().poll_expired(context),

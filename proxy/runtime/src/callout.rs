@@ -1,5 +1,5 @@
-//! Calls that the proxy originates to rate limit services, authorization services and trace collectors. Each call uses
-//! the service's cluster, including its circuit breakers and connection pool.
+//! The proxy's own calls to rate limit services, authorization services and trace collectors. Each call uses the
+//! service's cluster, including the cluster's circuit breakers and connection pool.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -21,7 +21,7 @@ use crate::body::Body;
 use crate::worker::Worker;
 use crate::xds::grpc::{PREFIX_BYTES, framed};
 
-/// Maximum size of a response body. It leaves room for an error page that is forwarded to the client.
+/// Maximum size of a response body. The limit is large enough for an error page that the proxy forwards to the client.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
 /// The reason that a call failed.

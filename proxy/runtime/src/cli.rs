@@ -67,17 +67,17 @@ Environment:
 Example:
   trireme-proxy static config.pb --concurrency 2 --admin 127.0.0.1:15000";
 
-/// Maximum number of worker threads. A higher setting is assumed to be a mistake.
+/// Maximum number of worker threads. A higher `concurrency` setting is assumed to be a configuration mistake.
 const MAX_CONCURRENCY: usize = 64;
 /// Default drain duration, as in Istio's `terminationDrainDuration`.
 const DEFAULT_DRAIN_DURATION: Duration = Duration::from_secs(5);
-/// Minimum time for which a gateway keeps accepting connections after shutdown begins, so that all nodes can stop
-/// routing to it.
+/// Minimum time for which a gateway keeps accepting connections after shutdown begins. This gives all nodes time to
+/// stop routing traffic to the gateway.
 const MIN_ROUTER_DRAIN_DURATION: Duration = Duration::from_secs(2);
 /// Interval at which the remaining connections are counted while draining.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which the system clock is read again, in case it was adjusted. JWT validation tolerates one minute of
-/// skew.
+/// Interval at which the system clock is read again, in case it was adjusted. A short delay is harmless, because JWT
+/// validation tolerates one minute of clock skew.
 const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(20);
 /// Stack size of a worker thread. Task state lives on the heap, so a small stack is enough.
 pub(crate) const WORKER_STACK_BYTES: usize = 1024 * 1024;
@@ -336,7 +336,7 @@ pub(crate) fn unix_nanos() -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Sets up logging to stderr. Access logs go to stdout, so the two stay separate.
+/// Sets up logging to stderr. Access logs go to stdout, so they stay separate from the proxy's own log.
 fn start_logging() {
     let level = variable("PROXY_LOG")
         .and_then(|text| text.parse().ok())
@@ -350,7 +350,8 @@ fn start_logging() {
         .try_init();
 }
 
-/// Disables transparent huge pages. A proxy's heap is only a few MiB, and one proxy runs next to every workload.
+/// Disables transparent huge pages. A proxy's heap is only a few MiB, so huge pages would mostly waste memory, and that
+/// waste would be repeated for the proxy of every workload.
 pub fn without_huge_pages() {
     // SAFETY: this `prctl` takes no pointers and accesses no memory of the process.
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
@@ -475,8 +476,8 @@ async fn serve(options: Options) -> anyhow::Result<()> {
             .collect();
         let state_file = match options.state_file.clone() {
             Some(file) => Some(file).filter(|file| file.as_os_str() != "none"),
-            // A proxy in a pod needs no state file: it connects through the `kubernetes` Service, whose endpoints are
-            // always current.
+            // A proxy in a pod needs no state file that lists the known servers. It connects through the `kubernetes`
+            // Service, whose endpoints are always current.
             None if variable("KUBERNETES_SERVICE_HOST").is_some() => None,
             None => Some(ServersFile::default_path("proxy", &servers)),
         };
@@ -527,8 +528,8 @@ pub(crate) async fn sync_clock(shared: Arc<Shared>) {
     }
 }
 
-/// Exposes the workload identity as files and over the SPIFFE Workload API, if the pod is set up for them. Both are for
-/// the application only; proxying does not depend on them.
+/// Exposes the workload identity as files and over the SPIFFE Workload API, if the pod is configured to use them. The
+/// files and the API serve only the application; proxying does not depend on them.
 fn expose_identity(shared: &Arc<Shared>, socket: &Path) {
     if let Some(directory) = variable("OUTPUT_CERTS") {
         tokio::task::spawn_local(write_files(shared.clone(), directory.into()));

@@ -1,5 +1,5 @@
-//! Minimal TLS ClientHello parser that extracts SNI and ALPN for routing. It returns a result for any input and never
-//! needs more than [`MAX_BYTES`].
+//! A minimal TLS ClientHello parser that extracts SNI and ALPN for routing. The parser handles arbitrary input, and
+//! never needs more than [`MAX_BYTES`] to reach a result.
 
 /// Maximum ClientHello size, as in Envoy. A ClientHello with post-quantum key shares is about 2 KiB.
 pub const MAX_BYTES: usize = 16 * 1024;
@@ -101,7 +101,7 @@ pub fn peek(bytes: &[u8]) -> PeekResult {
     }
 }
 
-/// Parses a handshake message. Returns `None` while it is incomplete and could still be a ClientHello.
+/// Parses a handshake message. Returns `None` while the message is incomplete and could still be a ClientHello.
 fn complete(message: &[u8]) -> Option<PeekResult> {
     let mut reader = Reader(message);
     if reader.byte()? != CLIENT_HELLO {

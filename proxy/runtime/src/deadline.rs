@@ -1,5 +1,5 @@
-//! Deadline timer for timeouts that are extended often and rarely fire. Extending the deadline does not touch the
-//! timer.
+//! A deadline timer for timeouts that are extended often and rarely fire. Extending the deadline only stores the new
+//! time and does not reset the underlying Tokio timer.
 
 use std::future::Future as _;
 use std::pin::Pin;

@@ -6,7 +6,8 @@ pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub const MAX_LINE_BYTES: usize = 8 * 1024;
 /// Maximum length of a method name. The longest registered method has 17 characters.
 const MAX_METHOD_BYTES: usize = 20;
-/// Content type of a TLS handshake record. Detection checks only this and the major version.
+/// The content type of a TLS handshake record. TLS detection checks only this byte and the major version that follows
+/// it.
 const TLS_HANDSHAKE: u8 = 22;
 
 /// The result of protocol detection.

@@ -1,5 +1,6 @@
-//! DNS service discovery for `STRICT_DNS` and `LOGICAL_DNS` clusters. Host names are resolved periodically and replaced
-//! by their addresses. A name keeps its addresses after a temporary failure and loses them when it does not exist.
+//! DNS service discovery for `STRICT_DNS` and `LOGICAL_DNS` clusters. The host names in a cluster's endpoints are
+//! resolved periodically and replaced by their addresses. After a temporary lookup failure, the previous addresses are
+//! kept. If the name does not exist, its addresses are removed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

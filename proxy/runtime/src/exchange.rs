@@ -35,7 +35,8 @@ use crate::replay::{BodyProgress, MAX_RECORDED_BYTES, Recorder};
 use crate::telemetry::istio::Peer;
 use crate::{mirror, rate_limit};
 
-/// Header that carries the client workload's metadata to the server's proxy. It is valid for one hop only.
+/// The header that carries the client workload's metadata to the proxy of the server workload. The header is valid for
+/// one hop only.
 pub static PEER_METADATA: HeaderName = HeaderName::from_static("x-envoy-peer-metadata");
 
 /// Header that accompanies an h2c upgrade request.
@@ -54,7 +55,8 @@ pub struct InFlight {
     exchange: Exchange,
     /// Time at which the current poll began. All events within one poll share this timestamp.
     now: Nanos,
-    /// True if processing continues within the same poll, so the clock need not be read again.
+    /// True if `now` is still current because processing continues within the same poll. The clock then need not be
+    /// read again.
     clock_is_fresh: bool,
     effects: Vec<Effect>,
     deadline: Deadline,
@@ -67,7 +69,7 @@ pub struct InFlight {
     mirrors: Vec<MirrorRequest>,
     /// Pending call to a rate limit or authorization service.
     callout: Option<net::Local<'static, Event<'static>>>,
-    /// Authorization service to call once enough of the body has arrived.
+    /// The authorization service to call once enough of the request body has arrived.
     authorizer: Option<Arc<Authorizer>>,
     source: Option<Arc<Peer>>,
     response_bytes: u64,
@@ -94,8 +96,8 @@ fn with_context<T>(
     })
 }
 
-/// Converts an HTTP/1.1 request to the core's request head and a body. The authority comes from an absolute-form target
-/// or else from `host`.
+/// Converts an HTTP/1.1 request to the core's request head and a body. The authority comes from the request target if
+/// that is an absolute URI, and otherwise from the `host` header.
 pub fn split_request(request: Request, tls: bool) -> (RequestHead, Body) {
     let mut headers = request.headers;
     if headers
@@ -189,7 +191,8 @@ impl InFlight {
         outcome
     }
 
-    /// Starts the pending authorization check. Returns false if there is none or more of the body is needed.
+    /// Starts the pending authorization check. Returns false if no check is pending, or if the check needs more of the
+    /// request body.
     fn start_ext_authz(&mut self) -> bool {
         let Some(authorizer) = &self.authorizer else {
             return false;
@@ -336,7 +339,7 @@ impl InFlight {
                 self.attempt = None;
                 self.on(Event::UpstreamReset(reset_reason, &reason));
             }
-            // The downstream connection failed. Its server task will drop this request.
+            // The downstream connection failed. The task that serves that connection will drop this request.
             Progress::Failed(Failure::Client) => self.attempt = None,
         }
     }
@@ -385,7 +388,7 @@ impl InFlight {
         }
     }
 
-    /// Returns `Ready` when `deadline` is reached, after notifying the exchange.
+    /// Waits for `deadline`. When it is reached, sends `Event::Time` to the exchange and returns `Ready`.
     fn poll_time(&mut self, deadline: Option<Nanos>, task: &mut Task<'_>) -> Poll<()> {
         let at = deadline.map(|at| self.http.worker.shared.instant(at));
         self.deadline.set(at);
@@ -515,7 +518,7 @@ fn forward_response(mut in_flight: Box<InFlight>) -> Reply {
         in_flight.response_head.headers = headers.clone();
     }
     let body = if body.is_end_stream() && upgrade.is_none() {
-        // If the request body is still arriving, the exchange ends when the downstream side does.
+        // The response has no body, so the exchange ends now, even if the request body is still arriving.
         in_flight.on(Event::ResponseEnd);
         in_flight.run_effects();
         in_flight.finish();
@@ -541,8 +544,8 @@ fn forward_response(mut in_flight: Box<InFlight>) -> Reply {
     }
 }
 
-/// Handles a request. Processing starts before the future is returned, which keeps the future small: a connection may
-/// have many of them.
+/// Handles a request. Processing starts before the future is returned, so the future does not have to store the
+/// arguments. Its size matters, because a connection may have many such futures.
 pub fn handle(
     http: Rc<HttpConnection>,
     head: RequestHead,
@@ -616,7 +619,7 @@ async fn drive(mut in_flight: Box<InFlight>) -> Reply {
     }
 }
 
-/// A body that fails immediately, to reset the downstream stream.
+/// A body that fails as soon as it is polled. Sending it resets the downstream stream.
 struct AbortedBody;
 
 impl http_body::Body for AbortedBody {
@@ -648,7 +651,8 @@ impl TrackedBody {
         }
     }
 
-    /// Runs the timers that `deadline` selects. Returns `Ready` when the exchange is aborted.
+    /// Handles the timeouts whose next expiry the `deadline` function returns. Returns `Ready` when the exchange is
+    /// aborted.
     fn poll_aborted(
         &mut self,
         deadline: fn(&Exchange) -> Option<Nanos>,
@@ -699,8 +703,8 @@ impl http_body::Body for TrackedBody {
                 if let Some(data) = frame.data_ref() {
                     this.running.response_bytes += data.len() as u64;
                     this.running.exchange.touch(this.running.now);
-                    // As in Envoy, the response ends when its last chunk is taken, so the end event reuses this
-                    // timestamp.
+                    // As in Envoy, the response counts as ended when its last chunk is passed downstream. The end event
+                    // therefore reuses the timestamp of this chunk.
                     this.running.clock_is_fresh = this.inner.is_end_stream();
                 } else if let Some(trailers) = frame.trailers_ref() {
                     this.running.on(Event::Trailers(&trailers.into()));

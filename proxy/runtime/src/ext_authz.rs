@@ -1,5 +1,6 @@
-//! External authorization (ext_authz) client for requests and connections, over gRPC (`envoy.service.auth.v3`) or HTTP.
-//! Any result other than a clear allow or deny is an error, and its cause is logged.
+//! The external authorization (ext_authz) client for requests and connections, over gRPC (`envoy.service.auth.v3`) or
+//! HTTP. Any result other than an unambiguous allow or deny is treated as an error, and the cause of the error is
+//! logged.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -36,7 +37,7 @@ const PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
 const PARTIAL_BODY: &str = "x-envoy-auth-partial-body";
 /// Header in which an HTTP authorization service lists the headers to remove from the request.
 const HEADERS_TO_REMOVE: &str = "x-envoy-auth-headers-to-remove";
-/// Framing and routing headers. They apply to a single message and must not be copied to another.
+/// Framing and routing headers. They apply to a single message and must not be copied to another message.
 static FRAMING: [HeaderName; 6] = [
     CONNECTION,
     CONTENT_LENGTH,
@@ -288,7 +289,7 @@ fn http_attributes(
 }
 
 fn from_grpc_response(response: CheckResponse) -> Result<Authorization, CallError> {
-    // The protobuf default status is OK, and some services leave it unset.
+    // An unset status counts as OK: OK is the protobuf default, and some services leave the status unset.
     let allowed = response.status.is_none_or(|it| it.code == 0);
     match (allowed, response.http_response) {
         (_, Some(HttpResponse::ErrorResponse(_))) => Err(CallError::Failed(
@@ -306,7 +307,7 @@ fn from_denied_response(denied: DeniedHttpResponse) -> Authorization {
         .status
         .and_then(|it| u16::try_from(it.code).ok())
         .filter(|it| (200..600).contains(it));
-    // A denial remains a denial even if some of its headers are invalid.
+    // The request is denied even if some headers of the denial response are invalid. The invalid headers are skipped.
     let headers = denied
         .headers
         .iter()

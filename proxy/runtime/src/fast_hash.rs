@@ -1,5 +1,5 @@
-//! Fast hashing for keys that are not attacker-controlled, such as counters, addresses and enum values. It costs a
-//! fraction of a hash that resists HashDoS.
+//! Fast hashing for keys that are not attacker-controlled, such as counters, addresses and enum values. It is several
+//! times cheaper than a hash function that resists HashDoS.
 
 use std::hash::{BuildHasherDefault, Hasher};
 

@@ -1,5 +1,5 @@
-//! Filter chain matching, as in Envoy: each criterion in turn keeps only the most specific chains, without
-//! backtracking.
+//! Filter chain matching, as in Envoy. The criteria are applied one after another, and each criterion keeps only the
+//! chains that match it most specifically. There is no backtracking to chains that were eliminated earlier.
 
 use std::net::SocketAddr;
 
@@ -47,7 +47,8 @@ fn prefix_rank(ranges: &[Cidr], address: std::net::IpAddr) -> Option<i32> {
         .max()
 }
 
-/// Ranks a server name match: an exact name ranks highest, then the longest wildcard suffix, then an empty list.
+/// Ranks a server name match: an exact name ranks highest, then the longest wildcard suffix, then an empty `patterns`
+/// list, which matches any name.
 fn server_name_rank(patterns: &[std::sync::Arc<str>], name: Option<&str>) -> Option<usize> {
     if patterns.is_empty() {
         return Some(0);

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 pub struct Drain {
     started: CancellationToken,
     closed: CancellationToken,
-    /// Stop-accepting signals: index 0 for inbound listeners, index 1 for all others.
+    /// The signals to stop accepting connections: index 0 for inbound listeners, index 1 for all other listeners.
     accept_stopped: [CancellationToken; 2],
 }
 
@@ -21,7 +21,7 @@ impl Drain {
         Self::default()
     }
 
-    /// Returns a child signal that also drains when this one does.
+    /// Returns a child signal that also drains when `self` drains.
     #[must_use]
     pub fn child(&self) -> Self {
         Self {
@@ -31,7 +31,7 @@ impl Drain {
         }
     }
 
-    /// Starts draining: clients are signalled to disconnect, beginning with their next response.
+    /// Starts draining: from now on, each response tells the client to disconnect.
     pub fn start(&self) {
         self.started.cancel();
     }
@@ -50,7 +50,7 @@ impl Drain {
         }
     }
 
-    /// Completes when an inbound or outbound listener must stop accepting connections.
+    /// Completes when a listener must stop accepting connections. `inbound` tells whether it is an inbound listener.
     pub fn accept_stopped(&self, inbound: bool) -> impl Future<Output = ()> + '_ {
         self.accept_stopped[usize::from(!inbound)].cancelled()
     }

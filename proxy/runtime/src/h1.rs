@@ -1,9 +1,9 @@
-//! HTTP/1.1 client and server codec. It is hand-written because a proxy needs control that general libraries do not
-//! offer: rejection of all ambiguous framing, no task or channel per connection, and no buffer held by an idle
-//! connection.
+//! The HTTP/1.1 client and server codec. It is hand-written because general-purpose libraries do not offer what a proxy
+//! needs: rejecting all ambiguous framing, running without a task or channel per connection, and freeing the buffers of
+//! idle connections.
 //!
-//! `httparse` parses heads. Framing, limits and the connection lifecycle are implemented here. Trailers are read and
-//! dropped, as in Envoy without `enable_trailers`.
+//! `httparse` parses message heads. Framing, limits and the connection lifecycle are implemented here. Trailers are
+//! read and dropped, as in Envoy without `enable_trailers`.
 
 mod chunk;
 pub mod client;

@@ -27,8 +27,8 @@ pub use frame::Reason;
 pub use message::{Limits, Request};
 pub use stream::{Incoming, Lost};
 
-/// Maximum number of concurrent streams that a client may open on one connection. For comparison, a limit of 2^31−1 in
-/// Envoy enabled the Rapid Reset attack, and Envoy's edge proxy guide recommends 100.
+/// Maximum number of concurrent streams that a client may open on one connection. For comparison, Envoy's edge proxy
+/// guide recommends 100, and a limit of 2^31−1 made Envoy vulnerable to the Rapid Reset attack.
 pub const MAX_CONCURRENT_STREAMS: u32 = 1024;
 /// The default stream window, which is the most that the proxy buffers for a stream whose reader is stalled.
 pub const STREAM_WINDOW_BYTES: u32 = 256 * 1024;

@@ -32,7 +32,8 @@ use crate::telemetry::stats::{HttpStat, HttpStats};
 use crate::tls;
 use crate::worker::{self, Worker};
 
-/// Maximum number of timers that a connection keeps for reuse. A connection rarely has more concurrent requests.
+/// Maximum number of timers that a connection keeps for reuse. Each request uses one timer, and a connection rarely has
+/// more than this many concurrent requests.
 const MAX_DEADLINES: usize = 16;
 
 /// A downstream HTTP connection, shared by its requests.
@@ -113,7 +114,7 @@ impl HttpConnection {
         !self.connection.hcm.access_logs.is_empty() || !self.downstream.metrics.is_empty()
     }
 
-    /// Returns the peer metadata header to send upstream. It is sent only to workloads inside the mesh.
+    /// Returns the peer metadata header to send upstream. The header is sent only to workloads inside the mesh.
     pub(crate) fn outbound_metadata(&self, exchange: &Exchange) -> Option<HeaderValue> {
         if self.inbound || exchange.cluster()?.config.external {
             return None;
@@ -122,7 +123,8 @@ impl HttpConnection {
         self.worker.shared.peer_header.clone()
     }
 
-    /// Removes the peer metadata header and, on inbound connections, returns the client workload that it describes.
+    /// Removes the peer metadata header. On an inbound connection, returns the client workload that the header
+    /// describes.
     pub(crate) fn inbound_peer(&self, headers: &mut Headers) -> Option<Arc<Peer>> {
         let value = headers.remove(&PEER_METADATA)?;
         if !self.inbound {
@@ -131,9 +133,9 @@ impl HttpConnection {
         value.to_str().ok().map(|text| self.worker.peer(text))
     }
 
-    /// Returns the destination service for Istio's metrics when the request did not reach a service. The result is the
-    /// route's service if there is one, or else the request's authority. Gateways omit the authority, because their
-    /// clients could use it to inflate metric cardinality.
+    /// Returns the destination service to report in Istio's metrics for a request that did not reach a service. The
+    /// result is the route's service if the route has one, and otherwise the request's authority. Gateways do not
+    /// report the authority, because their clients could send arbitrary authorities to inflate metric cardinality.
     fn service(&self, exchange: &Exchange) -> Option<Arc<Service>> {
         let worker = &self.worker;
         let by_route = exchange
@@ -371,7 +373,7 @@ pub async fn serve(
     let max = manager.max_connection_duration;
     let drain = match max {
         None => drain,
-        // At `max_connection_duration`, the connection is drained rather than closed.
+        // When `max_connection_duration` expires, the connection is drained rather than closed immediately.
         Some(max) => {
             let connection_drain = drain.child();
             let target = connection_drain.clone();

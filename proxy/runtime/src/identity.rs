@@ -1,5 +1,6 @@
-//! Workload identity for mTLS: a private key that is generated here and never sent to a server, the certificate that
-//! the control plane issues for it, and their exposure to operators and to applications in the pod.
+//! The workload identity for mTLS. It consists of a private key, which the proxy generates and never sends to a server,
+//! and the certificate that the control plane issues for that key. This module also exposes the identity to operators
+//! and to applications in the pod.
 
 pub mod workload_api;
 
@@ -21,8 +22,8 @@ use crate::tls::{self, Secret};
 pub const WORKLOAD_SECRET: &str = "default";
 /// Istio's SDS name for the secret that holds the trusted CA bundle.
 pub const ROOT_CA_SECRET: &str = "ROOTCA";
-/// Minimum delay between renewals. A proxy whose clock is far ahead sees every certificate as expired and would
-/// otherwise renew in a tight loop.
+/// Minimum delay between renewals. A proxy whose clock is far ahead sees every certificate as expired. Without this
+/// delay, such a proxy would renew in a tight loop.
 const MIN_RENEWAL_DELAY: Duration = Duration::from_secs(2);
 const DAY_S: u64 = 24 * 3600;
 
@@ -43,7 +44,7 @@ impl PendingKey {
         Ok(PendingKey { pair, csr })
     }
 
-    /// Returns the PEM-encoded key if it matches the leaf certificate of `chain`.
+    /// Returns the PEM-encoded private key if the leaf certificate of `chain` was issued for this key.
     pub fn pem_if_certified_by(&self, chain: &[u8]) -> Option<Arc<[u8]>> {
         let chain = tls::chain(chain).ok()?;
         let (_, leaf) = parse_x509_certificate(chain.first()?).ok()?;
@@ -65,8 +66,8 @@ fn remaining_lifetime(shared: &Shared, certificate: &CertificateDer<'_>) -> Dura
     end.saturating_sub(Duration::from_nanos(shared.unix_nanos(Instant::now())))
 }
 
-/// Returns the time at which to renew a newly issued certificate: after half of its remaining lifetime. `notBefore` is
-/// ignored because CAs backdate it to allow for clock skew.
+/// Returns the time at which to renew a newly issued certificate: halfway between now and its expiry. The lifetime is
+/// not measured from `notBefore`, because CAs backdate that field to allow for clock skew.
 pub(crate) fn renewal_time(shared: &Shared, secret: &Secret) -> Option<Instant> {
     let chain = tls::chain(&secret.certificate_chain).ok()?;
     Instant::now()
@@ -100,8 +101,8 @@ impl Identity {
     }
 }
 
-/// Writes the certificates to `directory` under Istio's file names whenever they change. The private key is never
-/// written.
+/// Writes the certificates to `directory` whenever they change, using the same file names as Istio. The private key is
+/// never written.
 pub async fn write_files(shared: Arc<Shared>, directory: PathBuf) {
     let mut changes = shared.subscribe_secrets();
     changes.mark_changed();

@@ -1,5 +1,6 @@
 //! Listener filters: the TLS inspector and the HTTP inspector. A connection's first bytes are inspected only if filter
-//! chain selection depends on them, so that server-first protocols do not wait for bytes that never arrive.
+//! chain selection depends on them. In protocols where the server speaks first, an inspector would wait for client
+//! bytes that never arrive.
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,8 +35,8 @@ pub struct Inspectors {
     pub http: bool,
 }
 
-/// Returns the inspectors needed for a connection to `destination`: those that the listener enables and whose result
-/// the candidate filter chains match on.
+/// Returns the inspectors needed for a connection to `destination`. An inspector is needed if the listener enables it
+/// and a candidate filter chain matches on its result.
 #[must_use]
 pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspectors {
     let filters = &listener.listener_filters;
@@ -73,7 +74,7 @@ pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspec
     inspectors
 }
 
-/// Classifies the bytes read so far. Returns `None` if more are needed.
+/// Classifies the bytes read so far. Returns `None` if more bytes are needed.
 fn classify(bytes: &[u8], inspectors: Inspectors) -> Option<Inspection> {
     if inspectors.tls {
         match detect::is_tls(bytes) {

@@ -1,15 +1,15 @@
 //! The Envoy-compatible data plane. One binary serves as sidecar, gateway, node proxy and forward proxy.
 //!
-//! Its inputs are downstream connections (redirected, or to a gateway's ports) and configuration (xDS or a static
-//! snapshot). Its outputs are upstream connections, telemetry and logs. `proxy/core` makes every routing decision, and
-//! this crate performs the I/O.
+//! Its inputs are downstream connections (redirected to the proxy, or made to a gateway's ports) and configuration (xDS
+//! or a static snapshot). Its outputs are upstream connections, telemetry and logs. `proxy/core` makes every routing
+//! decision, and this crate performs the I/O.
 //!
 //! Invariants:
 //!
-//! - A worker is one thread. Workers share no mutable state except that of `proxy/core`.
+//! - A worker is one thread. Workers share no mutable state except the state in `proxy/core`.
 //! - Configuration is applied as an atomic snapshot, and affects connections and requests that start afterwards.
-//! - The last valid configuration stays active if the control plane is unreachable or sends an invalid one.
-//! - Every buffer has a named limit.
+//! - The last valid configuration stays active if the control plane is unreachable or sends an invalid configuration.
+//! - Every buffer has a size limit, defined as a named constant or setting.
 //! - An idle connection holds no buffer.
 
 mod admin;

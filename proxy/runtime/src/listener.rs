@@ -1,6 +1,6 @@
 //! Listener management and downstream connection setup. A socket stays open as long as any listener in the snapshot
-//! uses its address, so that updating a listener drops no connections. A connection keeps the listener configuration
-//! that it started with until it is drained.
+//! uses the socket's address, so updating a listener drops no connections. An open connection keeps its original
+//! listener configuration until the connection is drained.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ struct Tables {
     by_name: BTreeMap<Arc<str>, Rc<ActiveListener>>,
     /// Listeners that bind a socket, by socket address.
     bound: BTreeMap<SocketAddr, Rc<ActiveListener>>,
-    /// Virtual listeners, by original destination.
+    /// Virtual listeners, which bind no socket and receive redirected connections, keyed by original destination.
     virtual_listeners: BTreeMap<SocketAddr, Rc<ActiveListener>>,
     sockets: BTreeMap<SocketAddr, CancellationToken>,
 }
@@ -164,8 +164,8 @@ fn start_draining(active: &Rc<ActiveListener>) {
     });
 }
 
-/// Applies a snapshot's listeners. Completes when every socket is listening or has failed once. Failed binds are
-/// retried in the background.
+/// Applies a snapshot's listeners. Completes when every socket is either listening or has failed its first bind
+/// attempt. Failed binds are retried in the background.
 pub async fn apply(worker: &Rc<Worker>, snapshot: &Snapshot) {
     for (address, options, token) in worker.listeners.swap(snapshot, &worker.drain) {
         match worker.net.listen(address, options).await {
@@ -339,7 +339,8 @@ struct TlsTermination {
     own_identity: Option<Arc<str>>,
 }
 
-/// Terminates TLS if the filter chain requires it. `skip_tls` is set only by the planted bug that admits plaintext.
+/// Terminates TLS if the filter chain requires it. `skip_tls` is set only by the `PlaintextAccepted` bug, which is
+/// planted deliberately to test the simulator.
 async fn terminate_tls(
     worker: &Rc<Worker>,
     chain: &FilterChain,

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: trireme_proxy::Allocator = trireme_proxy::Allocator;
 
-/// Disables transparent huge pages before the first allocation. With them, the heap starts at 6 MiB, although the proxy
-/// needs only 1 MiB.
+/// Disables transparent huge pages before the first allocation. With huge pages, the heap starts at 6 MiB, although the
+/// proxy needs only 1 MiB.
 extern "C" fn without_huge_pages() {
     trireme_proxy::without_huge_pages();
 }

@@ -14,7 +14,7 @@ use crate::attempt::{Attempt, Failure, Progress};
 use crate::body::Body;
 use crate::http::HttpConnection;
 
-/// Timeout of a mirrored request that has none configured. This is Envoy's default route timeout.
+/// The timeout of a mirrored request if no timeout is configured. The value is Envoy's default route timeout.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Sends a mirrored request. Like any request, it counts towards the cluster's circuit breakers and outlier detection.

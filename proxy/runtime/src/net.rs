@@ -1,6 +1,6 @@
-//! Network abstraction: listening, connecting and name resolution. [`System`] is the real implementation and the
-//! simulator provides its own, so code outside this module must not depend on real sockets. The one exception is the
-//! tunnel relay, which takes over streams that are kernel sockets and leaves others alone.
+//! The network abstraction: listening, connecting and name resolution. [`System`] is the real implementation. The
+//! simulator provides its own implementation, so code outside this module must not depend on real sockets. The one
+//! exception is the tunnel relay, which checks whether a stream is a kernel socket and only takes over such streams.
 
 use std::any::Any;
 use std::future::Future;
@@ -27,7 +27,8 @@ pub use system::System;
 pub trait Io: AsyncRead + AsyncWrite + Unpin + Any {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Any> Io for T {}
 
-/// A type-erased connection. Dynamic dispatch is negligible compared with the system call that follows.
+/// A type-erased connection. The cost of dynamic dispatch is negligible compared with the system call that each read or
+/// write makes.
 pub type Stream = Box<dyn Io>;
 /// A boxed future that stays on the current worker (not `Send`).
 pub type Local<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
@@ -46,7 +47,7 @@ pub struct ListenOptions {
 pub struct ConnectOptions {
     /// Source address to bind. The socket is made transparent, so that the address may be non-local.
     pub source: Option<SocketAddr>,
-    /// TCP keepalive settings, or `None` to disable it.
+    /// TCP keepalive settings, or `None` to disable keepalive.
     pub keepalive: Option<TcpKeepalive>,
 }
 

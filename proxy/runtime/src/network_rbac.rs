@@ -14,10 +14,12 @@ use crate::ext_authz;
 use crate::listener::Downstream;
 use crate::worker::Worker;
 
-/// Prefix of Istio's shadow rules that only select which traffic is sent to ext_authz.
+/// The prefix of the shadow rules that Istio uses to select which traffic is sent to ext_authz. These rules are not
+/// dry-run policies.
 const EXT_AUTHZ_SHADOW_PREFIX: &str = "istio_ext_authz_";
 
-/// Authorizes a connection before any data is forwarded. Returns Envoy's termination details if it is denied.
+/// Authorizes a connection before any data is forwarded. If the connection is denied, returns the reason in the form of
+/// Envoy's connection termination details.
 pub async fn denial_reason(
     worker: &Rc<Worker>,
     chain: &FilterChain,
@@ -73,7 +75,8 @@ pub async fn denial_reason(
     None
 }
 
-/// Reports dry-run and audit verdicts, which do not affect the response and would otherwise be invisible.
+/// Reports dry-run and audit verdicts. These verdicts do not affect the response, so they are visible only through this
+/// report.
 pub fn report_verdict(
     worker: &Worker,
     downstream: &Downstream,

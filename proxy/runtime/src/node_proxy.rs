@@ -1,12 +1,13 @@
-//! The node proxy (ambient mode): one process that acts as the sidecar of every pod on the node that has none.
+//! The node proxy (ambient mode): one process that acts as the sidecar of every pod on the node that has no sidecar
+//! container.
 //!
-//! The node agent enrolls pods through the directory that the process is started with:
+//! The node agent enrolls pods through the directory that is passed on the command line:
 //!
 //! ```text
 //! pods/NAME/order.json   enrollment of a pod, see `pod_worker`; a NAME is never reused
 //! pods/NAME/root/        the only files that the pod's configuration can refer to
 //! proxy.sock             any byte from the agent triggers a rescan; each line sent back is a JSON object
-//!                        that maps every NAME to `true` if the pod is served, or else to the reason
+//!                        that maps every NAME to `true` if the pod is served, or else to the reason why not
 //! proxy.pid, proxy.log
 //! ```
 //!
@@ -45,7 +46,7 @@ type States = watch::Sender<BTreeMap<String, Value>>;
 /// The worker threads of all enrolled pods.
 struct PodWorkers {
     serving: BTreeMap<String, (CancellationToken, JoinHandle<()>)>,
-    /// Stopped threads that are still sending their final reports.
+    /// Threads that were told to stop and are still sending their final telemetry.
     stopping: Vec<JoinHandle<()>>,
     states: States,
 }
@@ -80,7 +81,7 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
         }
         tokio::select! {
             Ok((stream, _)) = listener.accept() => {
-                // A node has one agent, so a new connection replaces the previous one.
+                // A node has only one agent, so a new agent connection replaces the previous connection.
                 let connection = serve_agent(stream, rescan_sender.clone(), workers.states.subscribe());
                 _agent = Some(AbortOnDropHandle::new(tokio::task::spawn_local(connection)));
             }
@@ -96,7 +97,7 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
 }
 
 impl PodWorkers {
-    /// Starts and stops threads so that each enrolled pod has exactly one.
+    /// Starts and stops threads so that each enrolled pod has exactly one thread.
     fn reconcile(&mut self, pods: &Path) -> io::Result<()> {
         let enrolled = enrolled_pods(pods)?;
         self.stopping.retain(|thread| !thread.is_finished());
@@ -195,13 +196,14 @@ fn listen(directory: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(address)
 }
 
-/// Raises the soft file descriptor limit to the hard limit, because the connections of all pods count against it.
+/// Raises the soft file descriptor limit to the hard limit, because the connections of all pods count against the limit
+/// of this one process.
 fn raise_fd_limit() {
     let mut limit = libc::rlimit {
         rlim_cur: 0,
         rlim_max: 0,
     };
-    // SAFETY: both calls receive a pointer to a local struct that outlives them.
+    // SAFETY: both calls receive a pointer to a local struct that outlives the calls.
     unsafe {
         if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {
             limit.rlim_cur = limit.rlim_max;

@@ -1,8 +1,9 @@
 //! Poll coalescing: limits how often a worker polls the kernel for I/O events, like interrupt coalescing in a NIC.
 //!
-//! A worker that is faster than its load sleeps and wakes for almost every message, which costs as much as forwarding
-//! the message. At high request rates it therefore waits briefly between polls and handles several messages at once.
-//! The delay is a fraction of the observed response time, and is zero at low rates or when responses are fast.
+//! A worker that handles messages faster than they arrive goes to sleep and wakes up for almost every message. Sleeping
+//! and waking costs as much CPU time as forwarding the message. At high request rates, the worker therefore waits
+//! briefly between polls and handles several messages at once. The delay is a fraction of the observed response time,
+//! and is zero at low rates or when responses are fast.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -10,19 +11,19 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::time::Instant;
 
-/// Maximum interval between polls. A longer one saves little.
+/// Maximum interval between polls. A longer interval would save little additional CPU time.
 const MAX_POLL_INTERVAL: Duration = Duration::from_micros(400);
-/// The poll interval is the mean response time divided by this value. A request and its response each wait half an
-/// interval on average.
+/// The poll interval is the mean response time divided by this value. On average, a request is delayed by half an
+/// interval, and its response by another half.
 const LATENCY_DIVISOR: u32 = 2;
-/// Minimum mean number of requests per poll interval for coalescing to pay off. Sleeping on a timer costs as much CPU
-/// as two wake-ups by I/O.
+/// Coalescing is used only if at least this many requests arrive per poll interval on average. With fewer requests it
+/// saves nothing, because sleeping on a timer costs as much CPU time as two wake-ups by I/O.
 const MIN_REQUESTS_PER_POLL: u32 = 2;
 /// Request rate below which a worker has spare CPU and does not coalesce.
 const MIN_REQUESTS_PER_SECOND: u32 = 10_000;
 /// Delays shorter than this are not worth a timer.
 const MIN_DELAY: Duration = Duration::from_micros(20);
-/// Interval at which the load is evaluated. At the minimum rate for coalescing, it covers 100 requests.
+/// Interval at which the load is evaluated. At `MIN_REQUESTS_PER_SECOND`, one interval contains 100 requests.
 const WINDOW: Duration = Duration::from_millis(10);
 /// Timer slack of a worker thread. The kernel's default would add 50 µs to every delay.
 const TIMER_SLACK_NANOS: libc::c_ulong = 1000;
@@ -31,8 +32,8 @@ const TIMER_SLACK_NANOS: libc::c_ulong = 1000;
 struct Coalescer {
     window_start: Option<Instant>,
     responses: u32,
-    /// Sum of response times, each capped at the value that yields [`MAX_POLL_INTERVAL`], so that one slow response
-    /// cannot delay many fast ones.
+    /// The sum of the response times. Each response time is capped at the value that yields [`MAX_POLL_INTERVAL`].
+    /// Without the cap, one slow response would lengthen the poll interval and delay many fast responses.
     total_latency: Duration,
     poll_interval: Duration,
     last_poll: Option<Instant>,
@@ -84,7 +85,7 @@ pub fn simulate_load() {
     COALESCER.with_borrow_mut(|coalescer| coalescer.poll_interval = MAX_POLL_INTERVAL);
 }
 
-/// Enables poll coalescing on a runtime for the current thread. The simulator does not use it.
+/// Enables poll coalescing on a runtime for the current thread. The simulator does not use poll coalescing.
 pub fn install(runtime: &mut Builder) -> &mut Builder {
     // SAFETY: this `prctl` takes no pointers and affects only the calling thread's timers.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, TIMER_SLACK_NANOS) };
@@ -107,8 +108,8 @@ mod tests {
 
     const MICRO: Duration = Duration::from_micros(1);
 
-    /// Returns the delay of a worker that has been busy for `worked_micros`, after a window with the given (count,
-    /// microseconds) responses.
+    /// Returns the delay of a worker that has been busy for `worked_micros` since its last poll. `responses` describes
+    /// the preceding window, as pairs of a response count and a response time in microseconds.
     fn pause(responses: &[(u32, u32)], worked_micros: u32) -> Option<u128> {
         let (mut coalescer, begin) = (Coalescer::default(), Instant::now());
         assert_eq!(coalescer.pause(begin), None);
@@ -129,7 +130,8 @@ mod tests {
     #[test]
     fn no_delay_for_low_rate_fast_responses_or_busy_worker() {
         assert_eq!(pause(&[(90, 50_000)], 0), None);
-        // A single closed-loop client, with and without a few long polls.
+        // A single client that sends each request after the previous response, with and without a few long-polling
+        // requests.
         assert_eq!(pause(&[(200, 50)], 0), None);
         assert_eq!(pause(&[(200, 50), (5, 30_000_000)], 0), None);
         assert_eq!(pause(&[(300, 50_000)], 390), None);

@@ -1,12 +1,13 @@
-//! Upstream connection pool for one host: idle connections, connections being established, and pending requests. It
-//! behaves like Envoy's:
+//! The upstream connection pool for one host: idle connections, connections being established, and pending requests. It
+//! behaves like Envoy's pool:
 //!
 //! - The most recently used idle connection is reused first.
-//! - A request that finds no connection waits in a FIFO queue. A new connection is opened for it if the circuit breaker
-//!   allows that, or if the host has no connection at all.
+//! - A request that finds no connection waits in a FIFO queue. A new connection is opened for the request if the
+//!   circuit breaker allows it, or if the host has no connection at all.
 //! - A connect failure fails all pending requests.
 //!
-//! Unlike Envoy's, the pool avoids an HTTP/2 connection whose upstream withholds the connection window.
+//! Unlike Envoy's pool, this pool avoids stalled HTTP/2 connections, whose upstream has stopped replenishing the
+//! connection's flow-control window.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -82,7 +83,8 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Opens a connection. The boolean is true if ALPN selected HTTP/2, and `None` if it selected no HTTP version.
+    /// Opens a connection. The second value is `Some(true)` if ALPN selected HTTP/2, `Some(false)` if ALPN selected
+    /// HTTP/1.1, and `None` if ALPN selected no HTTP version.
     ///
     /// # Errors
     /// Fails if connecting or the TLS handshake fails or times out.
@@ -140,7 +142,8 @@ fn failure_reason(error: &io::Error, tls: bool) -> String {
 
 /// A connection that is leased to one request.
 pub enum Lease {
-    /// An HTTP/1.1 connection, held exclusively. The response body returns it to the pool.
+    /// An HTTP/1.1 connection that the request holds exclusively. The connection is returned to the pool when the
+    /// response body completes.
     Http1(Box<h1::client::Connection>),
     /// One stream on a shared HTTP/2 connection.
     Http2(h2::Sender, StreamSlot),
@@ -172,11 +175,12 @@ impl Drop for StreamSlot {
     }
 }
 
-/// Policy for stalled HTTP/2 connections, which can still carry requests without a body.
+/// Whether to use stalled HTTP/2 connections. The flow-control window of a stalled connection is exhausted, but the
+/// connection can still carry requests without a body.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stalled {
     Avoid,
-    /// Use stalled connections too, because the circuit breaker allows no new one.
+    /// Use stalled connections too, because the circuit breaker allows no new connection.
     Accept,
 }
 
@@ -192,7 +196,7 @@ struct Usage {
     requests: Cell<u64>,
     idle_since: Cell<Instant>,
     closed: Cell<bool>,
-    /// True if a request found no free stream on this connection and may be waiting for one.
+    /// True if a request found no free stream on this connection and may be waiting for a stream to end.
     saturated: Cell<bool>,
     /// True if a stream has ended since the connection was saturated.
     freed: Cell<bool>,
@@ -205,7 +209,7 @@ struct Idle {
     since: Instant,
 }
 
-/// Holds a connection's circuit breaker permit and gauges for its lifetime.
+/// Holds a connection's circuit breaker permit and keeps the connection counted in the gauges until it is closed.
 struct ConnectionGuard {
     pool: Weak<HostPool>,
     stats: Arc<ClusterStats>,
@@ -249,8 +253,8 @@ pub struct HostPool {
     max_requests: Option<u64>,
     max_age: Option<Duration>,
     max_streams: u32,
-    /// The limit of concurrent streams that is assumed for a new connection until its SETTINGS arrive: the last one that
-    /// the host advertised, from 1 to `max_streams`.
+    /// The limit of concurrent streams that is assumed for a new connection until its SETTINGS arrive. This is the
+    /// limit that the host advertised most recently, clamped to the range from 1 to `max_streams`.
     expected_streams: Cell<u32>,
     this: Weak<HostPool>,
     idle: RefCell<Vec<Idle>>,
@@ -263,7 +267,7 @@ pub struct HostPool {
 }
 
 impl HostPool {
-    /// Creates an empty pool. `http2` selects the HTTP version, and `None` leaves it to ALPN.
+    /// Creates an empty pool. `http2` selects the HTTP version. With `None`, ALPN negotiates the version.
     #[must_use]
     pub fn new(
         cluster: Arc<ClusterState>,
@@ -330,8 +334,8 @@ impl HostPool {
         self.max_age.is_some_and(|max| created.elapsed() >= max)
     }
 
-    /// Drains the pool after its host was removed or its cluster changed. Idle connections close immediately, and the
-    /// others when their requests finish.
+    /// Drains the pool after its host was removed or its cluster changed. Idle connections close immediately, and busy
+    /// connections close when their requests finish.
     pub fn retire(&self) {
         self.retired.set(true);
         self.idle.borrow_mut().clear();
@@ -423,7 +427,8 @@ impl HostPool {
     fn ready(&self) -> Option<Lease> {
         if self.http2 != Some(true) {
             loop {
-                // Release the borrow before dropping a connection, because closing one may open another.
+                // Release the borrow before dropping a connection, because dropping a connection can re-enter the pool
+                // to open a new connection.
                 let Some(idle) = self.idle.borrow_mut().pop() else {
                     break;
                 };
@@ -535,11 +540,12 @@ impl HostPool {
                 Err(_) => return,
             }
         }
-        // A retired pool still serves its pending requests, but gets no new ones and keeps no idle connections.
+        // A retired pool still serves its pending requests, but gets no new requests and keeps no idle connections.
         if self.retired.get() {
             return;
         }
-        // Register the watcher task's waker, so that it wakes when the upstream closes the connection or sends data.
+        // Register the watcher task's waker, so that the watcher task is woken when the upstream closes the connection
+        // or sends data.
         let watcher = self.watcher.borrow();
         let waker = watcher.as_ref().unwrap_or(Waker::noop());
         if connection
@@ -553,7 +559,8 @@ impl HostPool {
         }
     }
 
-    /// Gives streams to pending requests, also on stalled connections unless a new connection is being opened.
+    /// Gives streams to pending requests. If no new connection is being opened, streams on stalled connections are used
+    /// too.
     fn offer_any_streams(&self) {
         self.offer_streams(Stalled::Avoid);
         if self.connecting.get() == 0 {
@@ -677,8 +684,8 @@ async fn connect(pool: Rc<HostPool>, mut guard: ConnectionGuard) {
     drop(guard);
 }
 
-/// Drives an HTTP/2 connection until it ends or was idle for too long. Streams that become available go to the requests
-/// that wait in `pool`.
+/// Drives an HTTP/2 connection until it ends or has been idle for too long. Streams that become available are given to
+/// the pending requests in `pool`.
 async fn drive(
     mut connection: h2::Driver,
     usage: Rc<Usage>,
@@ -772,7 +779,8 @@ async fn watch_idle(pool: Weak<HostPool>) {
                         }),
                 );
             }
-            // Release the borrow before dropping connections, because closing one may open another.
+            // Release the borrow before dropping connections, because dropping a connection can re-enter the pool to
+            // open a new connection.
             drop(removed);
             if deadline.poll(context).is_pending() {
                 return Poll::Pending;

@@ -18,7 +18,8 @@ pub struct ConnectionAddresses {
     pub destination: SocketAddr,
 }
 
-/// Builds a version 1 or 2 header. Without a client, the header marks the connection as the proxy's own.
+/// Builds a version 1 or 2 header. If `client` is `None`, the header states that the proxy itself originated the
+/// connection.
 pub fn header(version: u8, client: Option<ConnectionAddresses>) -> Vec<u8> {
     let both = client.map(|it| (it.peer, it.destination));
     let both = both.filter(|(from, to)| from.is_ipv4() == to.is_ipv4());

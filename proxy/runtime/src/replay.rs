@@ -72,8 +72,8 @@ impl Recorder {
         })))
     }
 
-    /// Returns the body for a new attempt, from its start. Once the recording has been discarded, only the most recent
-    /// replay may be read.
+    /// Returns the body for a new attempt, starting at the first byte. Once the recorded data has been discarded, only
+    /// the most recently returned `Replay` may be read.
     #[must_use]
     pub fn replay(&self) -> Replay {
         self.0.borrow_mut().replayed = true;
@@ -84,9 +84,10 @@ impl Recorder {
         }
     }
 
-    /// Returns the body's progress, and wakes the task when the body completes or overflows. While no attempt is
-    /// reading the body, this reads it, so that a request that is waiting for a connection still completes and its
-    /// timeout starts.
+    /// Returns the body's progress, and wakes the task when the body completes or overflows.
+    ///
+    /// While no attempt is reading the body, this method reads the body into the buffer. The route timeout starts only
+    /// when the request is complete, so it would otherwise never start for a request that is waiting for a connection.
     #[must_use]
     pub fn progress(&self, context: &mut Context<'_>) -> BodyProgress {
         let unread = Rc::strong_count(&self.0) == 1;
@@ -118,7 +119,8 @@ impl Recorder {
         }
     }
 
-    /// Returns up to `bytes` of the recorded body. Valid only before the first attempt.
+    /// Returns at most the first `bytes` bytes of the recorded body. This method may be called only before the first
+    /// attempt.
     #[must_use]
     pub fn prefix(&self, bytes: usize) -> Bytes {
         self.0
@@ -149,8 +151,9 @@ impl Recorder {
     }
 }
 
-/// Free buffer space that is required before reading ahead in a body that an attempt has already started to read. A
-/// chunk that exceeded the buffer limit would be discarded, and so would never be sent upstream.
+/// The free buffer space that is required for reading ahead, once an attempt has started to read the body. Without this
+/// headroom, a chunk that is read ahead could exceed the buffer limit. The chunk would then be discarded and never sent
+/// upstream.
 const READ_AHEAD_HEADROOM_BYTES: usize = 64 * 1024;
 
 impl Recording {
@@ -195,7 +198,8 @@ impl Recording {
                     self.bytes += data.len();
                     if self.bytes > self.limit && self.recording {
                         self.recording = false;
-                        // Data that no attempt has read yet must still be sent once.
+                        // The body exceeds the limit, so it cannot be replayed. If no attempt has read the data yet,
+                        // keep the data for the first attempt.
                         if self.replayed {
                             self.chunks = Vec::new();
                         } else {

@@ -56,13 +56,13 @@ pub struct Shared {
     live: watch::Sender<Arc<LiveConfig>>,
     configuration: Mutex<Configuration>,
     secrets: watch::Sender<(u64, Arc<Secrets>)>,
-    /// Copy of the secrets' generation, for lock-free change detection.
+    /// A copy of the generation counter in `secrets`, so that changes can be detected without a lock.
     secrets_generation: AtomicU64,
     rng: Mutex<ChaCha8Rng>,
     connections: AtomicU64,
     /// Envoy's statistics.
     pub registry: Registry,
-    /// Telemetry that is reported to the cluster's servers.
+    /// Telemetry that is reported to the control plane servers.
     pub reports: Reports,
     metrics: Mutex<Vec<Arc<Metrics>>>,
     /// Metadata of the proxy's own workload.
@@ -244,8 +244,8 @@ impl Shared {
                 .is_some_and(|one| crate::dns::is_dns_cluster(one))
         });
         let mut update = Update::default();
-        // Store the endpoints under the cluster's name, where the core looks them up. A changed cluster keeps its hosts
-        // until its names are resolved again.
+        // Store the resolved endpoints under the cluster's name, where the core looks them up. A DNS cluster whose
+        // configuration has changed keeps its hosts until its host names are resolved again.
         for (name, endpoints) in &resolutions.0 {
             let endpoints = Some(endpoints.clone());
             update.endpoints.push((name.clone(), endpoints));
@@ -355,8 +355,8 @@ impl Shared {
         self.workers_listening.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Returns true if the proxy is configured, is not draining, and every worker has applied its listeners, if there
-    /// are any.
+    /// Returns true if the proxy is configured and not draining, and every worker has applied the configured listeners.
+    /// The last condition is waived if the configuration has no listeners.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let workers = self.workers.load(Ordering::Acquire);
@@ -366,7 +366,7 @@ impl Shared {
             && !self.draining.load(Ordering::Acquire)
     }
 
-    /// Marks the proxy as draining, which fails its readiness probe.
+    /// Marks the proxy as draining, which makes its readiness probe fail.
     pub fn drain(&self) {
         self.draining.store(true, Ordering::Release);
     }

@@ -1,5 +1,5 @@
-//! Telemetry: Envoy statistics and Istio metrics under their upstream names, access logs, trace spans, and reports to
-//! the cluster's servers.
+//! Telemetry: Envoy statistics and Istio metrics under the names that those projects use, access logs, trace spans, and
+//! reports to the control plane servers.
 
 pub mod access_log;
 pub mod istio;

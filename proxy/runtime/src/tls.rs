@@ -179,7 +179,8 @@ pub struct ServerTls {
     pub uris: Vec<String>,
 }
 
-/// TLS 1.2 cipher suites by their OpenSSL names, which configurations use. TLS 1.3 suites are not configurable.
+/// The TLS 1.2 cipher suites, each with the OpenSSL name by which the configuration refers to it. TLS 1.3 suites are
+/// not configurable.
 const SUITES: [(&str, CipherSuite); 6] = [
     (
         "ECDHE-ECDSA-AES256-GCM-SHA384",
@@ -409,8 +410,8 @@ struct ServerVerifier {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// Returns true if a SAN satisfies a matcher. A wildcard SAN such as `*.example.com` matches any name with exactly one
-/// more label.
+/// Returns true if a SAN satisfies a matcher. In a wildcard SAN such as `*.example.com`, the `*` matches exactly one
+/// DNS label.
 fn san_matches(matcher: &StringMatcher, presented: &str) -> bool {
     let fold = |text: &str| {
         if matcher.ignore_case {
@@ -488,8 +489,8 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Builds the upstream TLS configuration of a cluster. `protocols` is offered through ALPN if the configuration has no
-/// list of its own. With `verify_sni`, the certificate must be valid for the SNI.
+/// Builds the upstream TLS configuration of a cluster. `protocols` is offered through ALPN if `tls` has no ALPN list of
+/// its own. With `verify_sni`, the server's certificate must be valid for the SNI.
 ///
 /// # Errors
 /// Fails if a secret is missing or invalid.

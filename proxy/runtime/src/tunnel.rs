@@ -1,5 +1,5 @@
-//! Bidirectional byte relay between two connections. Nothing is buffered unless the receiving side is slower, and then
-//! at most one read.
+//! Tunnels, which copy bytes between two connections in both directions. Data is buffered only if the receiving side is
+//! slower than the sending side. The buffer then holds the data of at most one read.
 
 mod relay;
 
@@ -19,8 +19,8 @@ use crate::poll_coalescing;
 /// Maximum size of one read into the worker's scratch buffer.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Number of round trips after which a tunnel counts as busy. Handing its sockets to the relay and back costs eight
-/// system calls.
+/// Number of round trips after which a tunnel counts as busy and may hand its sockets to the `relay` task. A threshold
+/// is needed because handing the sockets over and taking them back costs eight system calls.
 const BUSY_ROUND_TRIPS: u32 = 8;
 
 thread_local! {
@@ -73,7 +73,7 @@ enum CopyError {
     Writing(io::ErrorKind),
 }
 
-/// Copies bytes in one direction until it would block. Returns `Ready` when that direction has ended.
+/// Copies bytes in one direction until a read or write would block. Returns `Ready` when that direction has ended.
 fn poll_flow(
     context: &mut Context<'_>,
     flow: &mut Flow,
@@ -162,7 +162,8 @@ pub async fn join(
         {
             return outcome;
         }
-        // Wait before using the relay again, because whatever stopped it may recur immediately.
+        // Wait before using the relay again, because the condition that made the relay return the sockets may recur
+        // immediately.
         relay_after = Instant::now() + relay::CHECK_INTERVAL;
         (sides, moved) = match Box::pin(relay::lend(sides, count)).await {
             Ok(returned) => returned,
@@ -171,8 +172,8 @@ pub async fn join(
     }
 }
 
-/// Copies bytes until the tunnel ends. Returns `None` if, after `relay_after`, the tunnel is busy enough for the relay.
-/// `moved` is the time at which data was last transferred.
+/// Copies bytes until the tunnel ends. Returns `None` earlier if the tunnel is busy enough to hand its sockets to the
+/// relay, but not before `relay_after`. `moved` is the time at which data was last transferred.
 async fn copy_bidirectional(
     [first, second]: &mut [Side; 2],
     idle_timeout: Option<Duration>,
@@ -183,14 +184,15 @@ async fn copy_bidirectional(
     let (mut forward, mut backward) = (Flow::Open, Flow::Open);
     let mut deadline = Deadline::new();
     deadline.set(idle_timeout.map(|timeout| moved + timeout));
-    // Time of the first side's last message, until the second side responds.
+    // The time of the first side's last message. It is cleared when the second side responds.
     let mut request_time: Option<Instant> = None;
-    // The relay needs two check intervals to notice idleness, so it cannot enforce shorter timeouts.
+    // The relay needs two check intervals to notice that a tunnel is idle, so it cannot enforce a shorter idle timeout.
     let timeout_allows_relay =
         idle_timeout.is_none_or(|timeout| timeout >= 2 * relay::CHECK_INTERVAL);
     let mut round_trips = 0;
     std::future::poll_fn(|context| {
-        // Check at the start of a poll rather than after a message, so that the message has left the write batch.
+        // The relay only accepts sockets without unsent data. Check at the start of a poll rather than right after a
+        // message, because by then the write batch has sent the message.
         if round_trips >= BUSY_ROUND_TRIPS
             && (forward, backward) == (Flow::Open, Flow::Open)
             && relay::is_eligible(first)

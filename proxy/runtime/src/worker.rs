@@ -36,10 +36,12 @@ use crate::tls::{self, TlsError};
 
 /// Interval at which empty connection pools are removed.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of cached TLS configurations, for listeners and for clusters. Evicted ones are rebuilt on demand.
+/// Maximum number of cached TLS configurations, for listeners and for clusters. An evicted configuration is rebuilt on
+/// demand.
 const MAX_TLS_CONFIGS: usize = 1024;
 
-/// Minimum interval between log messages on one topic that clients can trigger at will.
+/// Minimum interval between two log messages on the same topic. It applies to messages that clients can trigger at
+/// will.
 const MIN_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A hash map with a deterministic hasher. Its keys come from the configuration.
@@ -133,11 +135,11 @@ pub struct Worker {
     failed_binds: RefCell<Vec<SocketAddr>>,
 }
 
-/// Maximum number of cached peer metadata entries. There is one per workload, not per request.
+/// Maximum number of cached peer metadata entries. The cache has one entry per peer workload, not per request.
 const MAX_PEERS: usize = 4096;
-/// Maximum number of services in metric labels that have no cluster, such as external hosts that appear only in a
-/// request's authority, or routes with direct responses. They are searched linearly, and each creates its own metric
-/// series.
+/// Maximum number of services that appear in metric labels without having a cluster. Examples are external hosts that
+/// appear only in a request's authority, and routes with direct responses. The limit is low because these services are
+/// searched linearly, and each service creates its own metric series.
 const MAX_EXTRA_SERVICES: usize = 64;
 
 impl Worker {
@@ -202,7 +204,7 @@ impl Worker {
         }
     }
 
-    /// Drains the pools of removed hosts and of clusters whose connection settings have changed.
+    /// Drains the pools of removed hosts, and the pools of clusters whose connection settings have changed.
     fn retire_pools(&self, live: &LiveConfig) {
         let clusters = &live.snapshot().clusters;
         let mut retired = Vec::new();
@@ -321,8 +323,8 @@ impl Worker {
         entry.clone()
     }
 
-    /// Returns metric labels for a service that has no cluster. Returns `None` if the host and name are empty or the
-    /// limit of such services is reached.
+    /// Returns metric labels for a service that has no cluster. Returns `None` if the host and name are empty, or if
+    /// `MAX_EXTRA_SERVICES` is reached.
     #[must_use]
     pub fn service(&self, host: &str, name: &str, namespace: &str) -> Option<Arc<Service>> {
         if host.is_empty() && name.is_empty() {
@@ -376,7 +378,8 @@ impl Worker {
     ) -> Result<Rc<HostPool>, TlsError> {
         let config = &cluster.config;
         let source = client.and_then(|client| match config.connection.bind {
-            // With the PROXY protocol, each client connection needs its own upstream connections.
+            // With the PROXY protocol, each client connection needs its own upstream connections, because the PROXY
+            // header identifies one client connection.
             _ if config.connection.proxy_protocol.is_some() => Some(client.peer),
             UpstreamBind::Downstream => Some(SocketAddr::new(client.peer.ip(), 0)),
             UpstreamBind::Any | UpstreamBind::Address(_) => None,
@@ -448,7 +451,7 @@ impl Worker {
         let tls = match tls_context(config, host) {
             None => None,
             Some(tls) => {
-                // If the SNI was taken from the request, the certificate must be valid for it.
+                // If the SNI was taken from the request, the server's certificate must be valid for that name.
                 let verify_sni = config.http.auto_san_validation && server_name.is_some();
                 let session = self.client_tls(tls, http2, protocols, verify_sni)?;
                 let name = tls::server_name(server_name.or(tls.sni.as_deref()), host.address.ip())?;
@@ -557,7 +560,8 @@ impl Worker {
     }
 }
 
-/// Returns the TLS context for a host: the transport socket match for its labels, or else the cluster's default.
+/// Returns the TLS context for a host. It comes from the first transport socket match that selects the host's labels,
+/// or from the cluster's default if nothing matches.
 fn tls_context<'a>(config: &'a Cluster, host: &Host) -> Option<&'a Arc<UpstreamTls>> {
     for one in &config.tls_matches {
         let present = &host.labels.transport;
@@ -568,7 +572,8 @@ fn tls_context<'a>(config: &'a Cluster, host: &Host) -> Option<&'a Arc<UpstreamT
     config.tls.as_ref()
 }
 
-/// Returns the identity that a host must present, if TLS was selected by its endpoint metadata.
+/// Returns the identity that a host must present. Only a host whose endpoint metadata selects TLS has an expected
+/// identity.
 pub(crate) fn expected_identity(config: &Cluster, host: &Host) -> Option<Arc<str>> {
     let metadata = &host.labels.transport;
     let metadata = metadata.iter().find(|(key, _)| **key == *IDENTITY)?;

@@ -1,5 +1,5 @@
-//! xDS client. It keeps one incremental (delta) ADS stream to one server, fails over to another when the stream breaks,
-//! and assembles the received resources into snapshots.
+//! The xDS client. It keeps one incremental (delta) ADS stream to one server, fails over to another server when the
+//! stream breaks, and assembles the received resources into snapshots.
 
 mod assemble;
 mod client;

@@ -1,5 +1,5 @@
-//! Byte-level tests of the HTTP/1.1 server and parser: valid requests, and those that RFC 9112 requires or allows
-//! rejecting.
+//! Byte-level tests of the HTTP/1.1 server and parser. They cover valid requests, and requests that a server must or
+//! may reject according to RFC 9112.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use trireme_proxy::h1::server::{self, Reply, Request};
 use trireme_proxy::h1::{Decoder, Step, Transport, head};
 use trireme_proxy::{Body, Drain, Response};
 
-/// Timeout of each test. Only a hang reaches it.
+/// Timeout of each test. It expires only if a test hangs.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn options(drain: Drain) -> server::Options {
@@ -236,7 +236,7 @@ fn rejects_ambiguous_requests() {
     run(async {
         let address = serve(Drain::new()).await;
         for (name, bytes, expected) in cases {
-            // Nothing after the rejected request may be served, because it could be a smuggled request.
+            // No data that follows the rejected request may be served, because that data could be a smuggled request.
             let response = send_raw(address, format!("{bytes}{END}").as_bytes()).await;
             assert_eq!(statuses(&response), [expected], "{name}: {response}");
             assert!(response.contains("connection: close"), "{name}: {response}");
@@ -269,7 +269,8 @@ fn rejects_invalid_chunks() {
                 "POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n{chunks}{END}"
             );
             let response = send_raw(address, bytes.as_bytes()).await;
-            // Either the handler saw the body fail or the request was rejected. Nothing after it was served.
+            // Either the handler saw the body fail (418), or the server rejected the request (400). No later request on
+            // the connection was served.
             let seen = statuses(&response);
             assert!(seen == ["400"] || seen == ["418"], "{name}: {response}");
         }
@@ -320,7 +321,7 @@ fn streams_a_body_through() {
                 .write_all(format!("{:x}\r\n{part}\r\n", part.len()).as_bytes())
                 .await
                 .expect("write");
-            // Send the next chunk only after this one has been echoed.
+            // Send the next chunk only after the current chunk has been echoed.
             while !String::from_utf8_lossy(&seen).contains(part) {
                 let mut buffer = [0_u8; 1024];
                 let read = stream.read(&mut buffer).await.expect("read");

@@ -164,7 +164,7 @@ const TABLE: &[(&str, &[(u32, Field)])] = &[
     ("stats.MetricConfig", &[(1, Map(""))]),
 ];
 
-/// Returns the encoded message of type `name` with its map entries sorted by key.
+/// Takes the encoded `bytes` of a message of type `name`, and returns them with all map entries sorted by key.
 pub(crate) fn sort_maps(name: &str, bytes: Vec<u8>) -> Vec<u8> {
     match fields_of(name) {
         // If the bytes cannot be parsed, return them unchanged.
@@ -216,8 +216,8 @@ fn sorted(fields: &[(u32, Field)], bytes: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Writes the buffered map entries to `out`, sorted by key. An entry with an empty key, which is omitted on the wire,
-/// sorts first.
+/// Writes the buffered map entries to `out`, sorted by key. Protobuf omits an empty key on the wire, and an entry
+/// without a key sorts first.
 fn flush(out: &mut Vec<u8>, field: u32, entries: &mut Vec<Vec<u8>>) {
     entries.sort_by(|one, other| key(one).cmp(key(other)));
     for entry in entries.drain(..) {
@@ -238,7 +238,8 @@ fn write(out: &mut Vec<u8>, field: u32, payload: &[u8]) {
     out.extend_from_slice(payload);
 }
 
-/// Parses the next field. Returns its number, its payload if it is length-delimited, and the remaining bytes.
+/// Parses the next field. Returns the field number, the payload if the field is length-delimited, and the remaining
+/// bytes.
 fn field(bytes: &[u8]) -> Option<(u32, Option<&[u8]>, &[u8])> {
     let (tag, rest) = varint(bytes)?;
     let number = u32::try_from(tag >> 3).ok()?;

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// An xDS resource type. Variants are in push order, which avoids dangling references (make before break): clusters,
-/// endpoints, listeners, routes.
+/// An xDS resource type. The variants are in the order in which a server pushes them: clusters, endpoints, listeners,
+/// routes. This order avoids references to resources that do not exist yet (make before break).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     Cluster,

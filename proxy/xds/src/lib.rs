@@ -2,15 +2,16 @@
 //! the proxy's configuration.
 //!
 //! Input: Envoy API v3 protobuf messages from Trireme's control plane, istiod or a test. Output: parts of a
-//! [`trireme_proxy_core::config`] snapshot, or an error that names the resource, the field and, if the metadata
-//! identifies it, the source Kubernetes object. The proxy sends the error text in its NACK.
+//! [`trireme_proxy_core::config`] snapshot, or an error. The error names the resource and the field. It also names the
+//! Kubernetes object from which the resource was generated, if the metadata identifies that object. The proxy sends the
+//! error text in its NACK.
 //!
 //! Invariants: equal messages encode to equal bytes ([`pack`] sorts maps), so versions can be content digests that are
 //! identical on every server. An unsupported field that would change behaviour is rejected. Ignored fields are listed
 //! in [`parse::IGNORED`] with a reason.
 //!
-//! Out of scope: streams and sockets (`server/xds` is the server, `proxy/runtime` the client), and generating each
-//! workload's configuration (`server/mesh`).
+//! Out of scope: streams and sockets (`server/xds` is the server, and `proxy/runtime` is the client), and generating
+//! each workload's configuration (`server/mesh`).
 
 #![forbid(unsafe_code)]
 

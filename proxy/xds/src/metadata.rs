@@ -1,5 +1,5 @@
-//! Istio-compatible `filter_metadata` of xDS resources: a resource's source object, a cluster's services, and an
-//! endpoint's workload.
+//! Istio-compatible `filter_metadata` of xDS resources. It records the Kubernetes object from which a resource was
+//! generated, a cluster's services, and an endpoint's workload.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::pb::google::protobuf::{ListValue, Struct, Value};
 pub const ISTIO: &str = "istio";
 /// Istio metadata field that marks a cluster whose service is outside the mesh.
 pub const EXTERNAL: &str = "external";
-/// Trireme-specific metadata field that limits a cluster's use of the downstream protocol to gRPC requests. Envoy and
-/// older proxies ignore it.
+/// A Trireme-specific metadata field for clusters that use the downstream HTTP version upstream. The field restricts
+/// that behaviour to gRPC requests. Envoy and older Trireme proxies ignore the field.
 pub const GRPC_ONLY: &str = "grpc_alone";
 /// The `filter_metadata` key from which Envoy reads an endpoint's subset labels.
 pub const ENVOY_LB: &str = "envoy.lb";
@@ -119,7 +119,7 @@ pub fn object_reference(
     format!("/apis/{group}/{version}/namespaces/{namespace}/{dashed}/{name}")
 }
 
-/// Records the source object of a cluster, route, virtual host or filter chain.
+/// Records the Kubernetes object from which a cluster, route, virtual host or filter chain was generated.
 pub fn set_object(metadata: &mut Option<Metadata>, reference: &str) {
     set(metadata, ISTIO, "config", string(reference));
 }
@@ -229,9 +229,9 @@ pub fn workload(metadata: Option<&Metadata>) -> Option<Workload> {
     Workload::from_text(text(filter(metadata, ISTIO)?, "workload")?)
 }
 
-/// The transport socket match label with which Istio clusters select mTLS for an endpoint.
+/// The label by which an Istio cluster's transport socket match selects mTLS for an endpoint.
 pub const MTLS_LABEL: (&str, &str) = ("tlsMode", "istio");
-/// Transport socket match field that holds the identity that the endpoint must present.
+/// The field of an endpoint's transport socket match metadata that holds the identity the endpoint must present.
 pub const IDENTITY: &str = "identity";
 
 /// Marks an endpoint as accepting mTLS and records its expected identity.

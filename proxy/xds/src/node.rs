@@ -184,13 +184,15 @@ pub fn node(
 /// Node metadata field that carries the proxy's CSR, as PEM-encoded PKCS #10.
 const CERTIFICATE_REQUEST: &str = "CERTIFICATE_REQUEST";
 
-/// Adds a CSR to the node metadata, so that the private key never leaves the proxy.
+/// Adds a CSR to the node metadata. With a CSR, the server only has to issue a certificate, and the private key never
+/// leaves the proxy.
 pub fn set_certificate_request(node: &mut Node, request: &str) {
     let fields = &mut node.metadata.get_or_insert_default().fields;
     fields.insert(CERTIFICATE_REQUEST.to_owned(), string(request));
 }
 
-/// Returns the node's CSR, or `None` if the node expects a private key with its certificate, as Envoy does.
+/// Returns the node's CSR. Returns `None` if the node sent no CSR. Such a node, Envoy for example, expects the server
+/// to send a private key along with the certificate.
 pub fn certificate_request(node: &Node) -> Option<&str> {
     text(node.metadata.as_ref()?, CERTIFICATE_REQUEST)
 }

@@ -30,8 +30,8 @@ pub fn pack<T: Message + Name>(message: &T) -> Any {
     }
 }
 
-/// Encodes a message with its maps sorted by key. Protobuf does not define an order, and the generated types iterate in
-/// random order.
+/// Encodes a message with its maps sorted by key. Protobuf does not define an order for map entries, and the maps in
+/// the generated types iterate in random order.
 pub fn encode<T: Message + Name>(message: &T) -> Vec<u8> {
     let bytes = message.encode_to_vec();
     canonical::sort_maps(&T::full_name(), bytes)

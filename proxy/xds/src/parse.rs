@@ -58,7 +58,7 @@ pub enum Parsed {
 }
 
 impl Parsed {
-    /// Returns the name by which other resources refer to this one.
+    /// Returns the name by which other resources refer to this resource.
     pub fn name(&self) -> &Arc<str> {
         match self {
             Parsed::Cluster(cluster) => &cluster.name,

@@ -1,6 +1,6 @@
-//! Traffic reports that the Trireme proxy sends to its server on a stream separate from xDS: metrics and tapped
-//! requests while a client is watching, and sampled spans. The same types are serialized as JSON between servers and
-//! for users.
+//! Traffic reports that the Trireme proxy sends to its control plane server, on a stream separate from xDS. Reports
+//! contain sampled spans and, while a user is watching the traffic, metrics and tapped requests. The same types are
+//! serialized as JSON between servers and for users.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::pb::envoy::config::core::v3::Node;
 
-/// The gRPC service name. It has the `envoy.service` prefix because a proxy's token is valid only for those services.
+/// The gRPC service name. It has the `envoy.service` prefix because a proxy's token is valid only for gRPC services
+/// with that prefix.
 pub const SERVICE: &str = "envoy.service.trireme.v1.Reports";
 /// Path of the service's only method, a bidirectional stream: the proxy sends [`Report`] and receives
 /// [`ReportSubscription`].
@@ -20,19 +21,20 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of flows, and of ejected hosts, per report. A workload typically talks to a few dozen peers per
 /// second.
 pub const MAX_FLOWS: usize = 512;
-/// Maximum number of tapped requests, and of spans, per report. It is more than a user can read in one report interval,
-/// and still cheap for a server to process.
+/// Maximum number of tapped requests per report, and also the maximum number of spans. The limit is more than a user
+/// can read in one report interval, but small enough for a server to process cheaply.
 pub const MAX_CALLS: usize = 100;
-/// Maximum length of a string in a report. The longest DNS name fits.
+/// Maximum length of a string in a report. The limit is large enough for the longest possible DNS name.
 pub const MAX_TEXT_BYTES: usize = 256;
 /// Maximum number of distinct outcomes counted per flow.
 const MAX_OUTCOMES: usize = 16;
-/// Histogram buckets per doubling of the duration. A bucket's midpoint is within 9% of every value in it.
+/// Number of histogram buckets per doubling of the duration. A bucket's midpoint is within 9% of every value in the
+/// bucket.
 const BUCKETS_PER_DOUBLING: f64 = 4.0;
 /// Index of the last histogram bucket, for durations of more than an hour.
 const MAX_BUCKET: u32 = 128;
 
-/// The data that a server requests from a proxy. Replaces the previous subscription.
+/// The data that a server requests from a proxy. Each subscription replaces the previous subscription.
 #[derive(Clone, PartialEq, Message)]
 pub struct ReportSubscription {
     /// True to report flow metrics and ejected hosts.
@@ -97,7 +99,7 @@ pub struct Party {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlowKey {
-    /// True if the destination's proxy is the reporter, false if the source's proxy is.
+    /// True if the destination's proxy reports the flow, and false if the source's proxy reports it.
     #[prost(bool, tag = "1")]
     pub inbound: bool,
     #[prost(message, required, tag = "2")]
@@ -138,7 +140,7 @@ pub struct Flow {
     pub counts: Counts,
 }
 
-/// Request or connection counters. Any two values can be merged by addition.
+/// Request or connection counters. Two `Counts` values can be merged by adding their counters.
 #[derive(Clone, PartialEq, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counts {
@@ -172,7 +174,8 @@ impl Counts {
         self.add_outcome(outcome, 1);
     }
 
-    /// Merges `other` into these counts. The size limits apply regardless of what `other` contains.
+    /// Merges `other` into these counts. The limits on the number of histogram buckets and outcomes are enforced even
+    /// if `other` exceeds them.
     pub fn add(&mut self, other: &Counts) {
         increment(&mut self.total, other.total);
         increment(&mut self.failed, other.failed.min(other.total));
@@ -240,7 +243,7 @@ pub struct Call {
     pub method: String,
     #[prost(string, tag = "6")]
     pub authority: String,
-    /// The request path without the query string, which may contain secrets.
+    /// The request path. The query string is omitted because it may contain secrets.
     #[prost(string, tag = "7")]
     pub path: String,
     /// Status code and response flags.
@@ -256,7 +259,7 @@ pub struct Call {
     pub address: String,
     #[prost(uint32, tag = "12")]
     pub attempts: u32,
-    /// Trace ID in hex, like `span` and `parent`. Empty if the request is not traced.
+    /// The trace ID in hex. Empty if the request is not traced. The `span` and `parent` IDs are also in hex.
     #[prost(string, tag = "13")]
     pub trace: String,
     #[prost(string, tag = "14")]

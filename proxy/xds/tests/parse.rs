@@ -1,4 +1,4 @@
-//! Tests for parsing Envoy resources, including the error messages for rejected ones.
+//! Tests for parsing Envoy resources, including the error messages for rejected resources.
 
 use std::time::Duration;
 
@@ -562,7 +562,7 @@ fn route_errors_name_source_object() {
         .expect_err("should be rejected")
         .to_string();
     assert!(text.contains("domain reviews"), "{text}");
-    // If the route has no source object, the error names that of its virtual host.
+    // If the route has no source object, the error names the source object of the route's virtual host.
     let mut anonymous = split(|action| action.timeout = seconds(-1));
     anonymous.metadata = None;
     assert!(error_for(anonymous).ends_with("(caused by /apis/host)"));

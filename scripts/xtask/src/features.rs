@@ -1,7 +1,7 @@
 //! Checks that the product build and the test build use the same Cargo features.
 //!
 //! Cargo unifies features across a build. If a test enables an extra feature of a crate, that crate and all its
-//! dependents are compiled twice: by `make up`, and again by `make test`.
+//! dependents are compiled twice: once by `make up` without the feature, and again by `make test` with the feature.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -13,9 +13,10 @@ const PRODUCT_SELECTION: &[&str] = &["-p", "trireme", "-p", "trireme-proxy", "-e
 /// Package selection of `make test`.
 const TEST_SELECTION: &[&str] = &["--workspace", "-e", "normal,dev"];
 
-/// Reports each crate whose feature set in the product build does not occur in the test build.
+/// Reports each crate that the product build compiles with a feature set that the test build does not use.
 ///
-/// Build dependencies are skipped, because `cargo tree` shows them with features that Cargo does not build them with.
+/// Build dependencies are skipped, because the features that `cargo tree` shows for them differ from the features that
+/// Cargo actually enables.
 pub fn check(findings: &mut Vec<String>) -> Result<()> {
     let test_features = features(TEST_SELECTION)?;
     for (package, sets) in features(PRODUCT_SELECTION)? {

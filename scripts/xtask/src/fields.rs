@@ -1,5 +1,5 @@
-//! Checks that no API field is silently ignored: every field of a served kind is read by some code, or `unread.txt`
-//! gives the reason why not.
+//! Checks that no API field is silently ignored. Every field of a served kind must either be read by some code, or be
+//! listed in `unread.txt` with the reason why it is not read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,9 +8,10 @@ use anyhow::{Context, Result};
 
 /// Schema of all served kinds: each type, followed by its indented fields with their numbers.
 const SCHEMA_FILE: &str = "lib/model/src/schema/types.txt";
-/// List of exemptions: each reason, followed by the indented types and fields that it covers. `*` means every field.
+/// The list of exemptions. The file lists each reason, followed by the types and fields that the reason covers, which
+/// are indented. `*` means every field of a type.
 const EXEMPTIONS_FILE: &str = "scripts/xtask/unread.txt";
-/// Directories of the code that acts on objects. The model is excluded because it mentions every field.
+/// The directories of the code that acts on API objects. `lib/model` is excluded because it mentions every field.
 const SOURCE_DIRECTORIES: &[&str] = &["server", "node", "lib/client", "cli", "proxy"];
 
 type Fields = BTreeMap<String, BTreeSet<String>>;

@@ -1,7 +1,7 @@
-//! Checks the layering inside a crate: each top-level module may refer only to those below it.
+//! Checks the layering inside a crate: each top-level module may refer only to the modules in lower layers.
 //!
 //! The check follows `mod` declarations from `src/lib.rs` and resolves every path that starts with `crate`, `super` or
-//! `self`. A name that the crate root re-exports belongs to the layer it comes from. Any other item of the crate root
+//! `self`. A name that the crate root re-exports belongs to the layer that defines it. Any other item of the crate root
 //! is above all layers. Comments, literals and items under `#[cfg(test)]` are ignored.
 
 use std::collections::BTreeMap;
@@ -93,7 +93,7 @@ fn violations(sources: &Sources, layers: &[&str]) -> Vec<String> {
             ));
         }
     }
-    // The first segment of each path that the crate root imports: a module or another crate.
+    // Map each name that the crate root imports to the first segment of its path, which is a module or another crate.
     let imports = root.references.iter().filter(|it| it.module.is_empty());
     let origins: BTreeMap<&str, &str> = imports
         .filter_map(|import| Some((import.name, *import.target.first()?)))
@@ -225,7 +225,8 @@ fn resolve<'a>(module: &[&'a str], path: &[&'a str]) -> Vec<&'a str> {
     resolved
 }
 
-/// Expands a path or `use` tree into its paths and the names they bind. Returns the tokens after it.
+/// Expands a path or `use` tree into its paths and the names they bind. Returns the tokens that follow the path or
+/// tree.
 fn parse_tree<'t, 'a>(
     mut tokens: &'t [&'a str],
     mut path: Vec<&'a str>,
@@ -269,7 +270,8 @@ fn parse_tree<'t, 'a>(
 /// Returns the tokens after the item, field or statement at the start of `tokens`.
 fn skip_item<'t, 'a>(tokens: &'t [&'a str]) -> &'t [&'a str] {
     let mut depth = 0_usize;
-    // The generics of these items can contain a comma outside any bracket.
+    // A comma outside brackets normally ends a field. In an item with generics, such a comma can also separate generic
+    // parameters, so it does not end the item.
     let mut has_generics = false;
     for (index, token) in tokens.iter().enumerate() {
         match (*token, depth) {

@@ -1,7 +1,7 @@
 //! `cargo xtask licences`: checks licences, banned crates and crate sources against `deny.toml`.
 //!
-//! The file is in cargo-deny's format. That tool checks more (licence texts, advisories), but takes four minutes of CPU
-//! time to install. This check trusts each crate's declared licence.
+//! `deny.toml` is in cargo-deny's format. cargo-deny itself checks more (licence texts, advisories), but takes four
+//! minutes of CPU time to install. This simpler check trusts each crate's declared licence.
 
 use std::path::Path;
 use std::process::Command;

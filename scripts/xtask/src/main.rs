@@ -1,8 +1,13 @@
 //! Repository checks: `cargo xtask tidy` and `cargo xtask licences`.
 //!
-//! `tidy` fails if a pure crate uses I/O or nondeterminism (sockets, clocks, randomness, unordered maps), a crate
-//! depends on one of the same or a higher rank, a file is too long, something is compiled twice or needlessly, the API
-//! accepts a field that no code reads, or a module refers to a higher layer of its crate.
+//! `tidy` fails in these cases:
+//!
+//! - A pure crate uses I/O or nondeterminism (sockets, clocks, randomness, unordered maps).
+//! - A crate depends on a crate of the same or a higher dependency rank.
+//! - A file is too long.
+//! - A crate or test binary is compiled twice or needlessly.
+//! - The API accepts a field that no code reads.
+//! - A module refers to a higher layer of its crate.
 
 #![forbid(unsafe_code)]
 
@@ -114,7 +119,8 @@ const RANK: &[(&str, u8)] = &[
     ("configmaps", 5),
 ];
 
-/// Maximum number of lines in a source file. A focused module has about 500; a longer one should be split.
+/// Maximum number of lines in a source file. A focused module has about 500 lines. A file that exceeds the maximum
+/// should be split.
 const MAX_LINES: usize = 800;
 
 /// File names that do not describe their contents.
@@ -123,7 +129,8 @@ const GENERIC_NAMES: &[&str] = &[
 ];
 
 fn main() -> Result<ExitCode> {
-    // Read the variable at run time, not at compile time: the target directory may be shared with another checkout.
+    // Read the variable at run time, not at compile time. The target directory may be shared with another checkout, so
+    // this binary may have been compiled there.
     let manifest = std::env::var_os("CARGO_MANIFEST_DIR")
         .context("CARGO_MANIFEST_DIR is not set; run this with `cargo xtask`")?;
     let root = Path::new(&manifest)
@@ -226,7 +233,7 @@ fn check_dependency_ranks(root: &Path, findings: &mut Vec<String>) -> Result<()>
         else {
             continue;
         };
-        // Separate workspaces, such as that of the fuzz targets, have no rank.
+        // Separate workspaces, such as the workspace of the fuzz targets, have no dependency rank.
         if package == "xtask" || text.contains("\n[workspace]\n") {
             continue;
         }

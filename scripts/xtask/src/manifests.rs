@@ -20,7 +20,7 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
     }
     let tests = ["tests", "examples", "benches"].map(|name| read(&directory.join(name)));
     let tests = tests.into_iter().collect::<Result<String>>()?;
-    // Generated code uses crates that no source file mentions.
+    // Skip crates with generated code, because that code uses dependencies that no source file mentions.
     let generates = text.contains("tonic-prost-build");
     for section in text.split("\n[").filter(|_| !generates) {
         let (name, lines) = section.split_once("]\n").unwrap_or_default();

@@ -1,13 +1,14 @@
 //! Admission control: the ordered chain of plugins that every write passes through before it is committed.
 //!
-//! There are two kinds of plugin:
+//! A write can take several attempts, for example after a write conflict. There are two kinds of plugin:
 //! - [`BuiltinPlugin`]s use only local state. They are fast and run on every attempt of a write, so they check the
 //!   exact object that is committed.
 //! - [`ExternalPlugin`]s may block on a remote call. Their decision is cached with the write ([`decision`]) and reused
 //!   by later attempts as long as the request makes the same change.
 //!
-//! An attempt never awaits. If it reaches an external plugin without a valid cached decision, it stops. The write then
-//! awaits the plugin, holding nothing but its own object, and starts a new attempt from the latest state.
+//! An attempt is synchronous. If it reaches an external plugin that has no valid cached decision, the attempt stops.
+//! The write then awaits the plugin, without holding any state other than the object being written, and starts a new
+//! attempt from the latest stored state.
 //!
 //! [`plugins`] lists the built-in plugins, in the same order as kube-apiserver.
 
@@ -39,16 +40,16 @@ pub(crate) trait BuiltinPlugin: Sync {
 
     fn handles(&self, review: &Review<'_>) -> bool;
 
-    /// Mutates the object, or rejects it with the Kubernetes error message. Must be idempotent: it runs on every
-    /// attempt, and again after an external plugin has changed the object.
+    /// Mutates the object, or rejects it with the same error message as Kubernetes. This method must be idempotent,
+    /// because it runs on every attempt of a write, and again after an external plugin has changed the object.
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status>;
 }
 
 /// An admission plugin that may block, for example on a webhook call.
 ///
-/// Only the request under review waits. If its client disconnects, the future is dropped at the current await point.
-/// Each plugin chooses its own timeout and failure policy; the whole request is bounded by
-/// [`crate::Limits::request_timeout`].
+/// Only the request under review waits for the plugin. If that request's client disconnects, the plugin's future is
+/// dropped at the current await point. Each plugin chooses its own timeout and failure policy; the whole request is
+/// bounded by [`crate::Limits::request_timeout`].
 #[async_trait]
 pub trait ExternalPlugin: Send + Sync {
     /// Returns the plugin name used in rejection messages.
@@ -57,7 +58,8 @@ pub trait ExternalPlugin: Send + Sync {
     /// Returns true if the plugin applies to the request. Called on every attempt, so it must be fast.
     fn handles(&self, review: &Review<'_>) -> bool;
 
-    /// Returns what the plugin's decisions depend on, which determines when they can be reused.
+    /// Returns which part of the request the plugin's decisions depend on. The scope determines when a cached decision
+    /// can be reused.
     fn decision_scope(&self) -> DecisionScope {
         DecisionScope::Change
     }
@@ -65,8 +67,8 @@ pub trait ExternalPlugin: Send + Sync {
     /// Admits or rejects the request. A mutating plugin may modify the object.
     async fn admit(&self, review: &mut Review<'_>) -> Result<(), Status>;
 
-    /// Formats a rejection for the client. Plugins that dispatch to several webhooks or policies override this, because
-    /// their errors already name the source.
+    /// Formats a rejection for the client. Plugins that dispatch to several webhooks or policies override this method,
+    /// because their errors already name the webhook or policy that rejected the request.
     fn format_rejection(&self, mut status: Status) -> Status {
         status.message = format!(
             "admission {:?} denied the request: {}",
@@ -80,12 +82,15 @@ pub trait ExternalPlugin: Send + Sync {
 /// Determines when an external plugin's decision can be reused for a later attempt of the same write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecisionScope {
-    /// Reused while the request changes the same fields of the same object from and to the same values. Concurrent
-    /// changes to other fields were admitted with their own requests. Two racing changes that are each valid but
-    /// invalid in combination can both be admitted.
+    /// The decision is reused as long as the request makes the same change: the same fields of the same object, with
+    /// the same old and new values.
+    ///
+    /// Concurrent changes to other fields do not invalidate the decision, because those changes passed admission in
+    /// their own requests. As a result, two racing changes can both be admitted even if they are only valid separately
+    /// and invalid in combination.
     Change,
-    /// Reused only while the whole object is unchanged. The plugin sees exactly what is stored, and is called again
-    /// after every write conflict.
+    /// The decision is reused only while the whole object is unchanged. The plugin sees exactly the object that will be
+    /// stored, and is called again after every write conflict.
     Object,
 }
 

@@ -1,10 +1,10 @@
-//! API aggregation layer: proxies requests for an APIService's group and version to its extension API server, with the
-//! caller's identity in request headers. Streaming responses and connection upgrades are supported.
+//! The API aggregation layer: proxies requests for an APIService's group and version to its extension API server, with
+//! the caller's identity in request headers. Streaming responses and connection upgrades are supported.
 //!
-//! Each server watches the APIServices on its local replica. The leader's availability controller probes the backends
-//! and records the result in each APIService; requests for an unavailable one fail with 503 without a connection
-//! attempt. [`discovery`] merges the discovery and OpenAPI documents, and [`front_proxy`] provides the client
-//! certificate that extension API servers trust.
+//! Each server watches the APIServices in its local replica of the store. The availability controller, which runs on
+//! the leader, probes the extension API servers and records the result in each APIService. Requests for an unavailable
+//! APIService fail with 503 without a connection attempt. [`discovery`] merges the discovery and OpenAPI documents, and
+//! [`front_proxy`] provides the client certificate that extension API servers trust.
 
 pub(crate) mod discovery;
 pub(crate) mod front_proxy;
@@ -38,7 +38,8 @@ use crate::request::pretty;
 use crate::request::respond::Body;
 use crate::storage::store::{Store, Stored, WatchCache, spawn_watch_cache};
 
-/// How long an APIService write waits to take effect on this server. The cache lags by at most one watch event.
+/// How long a write to an APIService waits until the change is in effect on this server. The wait is normally short,
+/// because the APIService cache lags behind the store by at most one watch event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the aggregator's own requests to an extension API server, as in kube-apiserver.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,7 +94,7 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
-    /// Parses an APIService. Returns `None` if it is served locally.
+    /// Parses an APIService. Returns `None` if this API server serves the group version itself.
     pub fn of(api_service: &Value) -> Option<Remote> {
         if aggregation::is_local(api_service) {
             return None;
@@ -116,7 +117,7 @@ impl Remote {
         })
     }
 
-    /// Returns the DNS name for which the server's certificate must be valid.
+    /// Returns the DNS name for which the extension API server's certificate must be valid.
     fn host(&self) -> String {
         format!("{}.{}.svc", self.service, self.namespace)
     }

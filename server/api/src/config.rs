@@ -27,8 +27,9 @@ pub struct Limits {
     pub header_timeout: Duration,
     /// Timeout for requests other than watches and streams. The default matches kube-apiserver.
     pub request_timeout: Duration,
-    /// Total concurrency limit in seats, shared by the API Priority and Fairness levels. Watches count only during
-    /// initialization; streams and exempt levels do not count. The default is the sum of kube-apiserver's defaults.
+    /// Total concurrency limit, shared by the priority levels of API Priority and Fairness (APF) and measured in seats,
+    /// APF's unit of concurrency. Watches count only during their initialization; streams and requests at exempt levels
+    /// do not count. The default is the sum of kube-apiserver's default in-flight request limits.
     pub max_requests: usize,
     /// Maximum number of concurrent streams per HTTP/2 connection.
     pub max_concurrent_streams: u32,

@@ -1,8 +1,9 @@
 //! Custom resource conversion between the storage version and the requested version, including conversion webhooks.
 //!
-//! Built-in kinds do not use this module: they have one storage version, and the kind table converts them. A CRD can
-//! change while its objects stay as written, so each object is pruned and defaulted against the current schema on read.
-//! It is then converted to the requested version, by webhook if the CRD specifies one.
+//! Built-in kinds do not use this module: they have one storage version, and `trireme_model::kinds` converts them.
+//! Changing a CRD does not rewrite its stored objects, so each object is pruned and defaulted against the current
+//! schema when it is read. The object is then converted to the requested version, by webhook if the CRD specifies a
+//! conversion webhook.
 
 use serde_json::json;
 use trireme_model::kinds::Kind;
@@ -196,7 +197,8 @@ fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Va
     }
 }
 
-/// Checks that a converted object keeps its identity, and restores all metadata except labels and annotations.
+/// Checks that the webhook did not change the identity of a converted object, and restores the original value of all
+/// metadata except labels and annotations.
 fn validate_converted(old: &Value, mut new: Value, desired_version: &str) -> Result<Value, String> {
     let version = meta::api_version(&new);
     if version != desired_version {

@@ -1,5 +1,5 @@
-//! Transport handlers: map REST and gRPC requests to the registry's verbs and encode the results; serve
-//! non-resource paths, and proxy to nodes, pods and Services.
+//! Transport handlers. They map REST and gRPC requests to the registry's verbs and encode the results. They also serve
+//! non-resource paths, and proxy requests to nodes, pods and Services.
 
 pub(crate) mod grpc;
 mod nonresource;
@@ -19,7 +19,8 @@ use crate::filters::flowcontrol::FlowControl;
 use crate::metrics::Metrics;
 use crate::registry::Registry;
 
-/// The registry, and the filters that a request passes before it reaches a verb.
+/// The state shared by the transport handlers: the registry, and the filters that a request goes through before the
+/// registry executes it.
 pub(crate) struct Handler {
     pub registry: Arc<Registry>,
     pub authenticator: Arc<Authenticator>,

@@ -1,29 +1,33 @@
-//! The API server: serves the Kubernetes REST API and its gRPC equivalent (`trireme.v1.Resources`) from one replica, on
-//! one port.
+//! The API server: serves the Kubernetes REST API and its gRPC equivalent (`trireme.v1.Resources`) from one replica of
+//! the store, on one port.
 //!
 //! Requests arrive over TLS (HTTP/1.1 or HTTP/2) or in-process through [`Api::handle`]. They authenticate with a client
 //! certificate, a service account token, a bootstrap token or an OIDC token. Responses are objects, lists, tables,
 //! watch streams, or a `Status` with the same message as in Kubernetes.
 //!
-//! One set of handlers serves all kinds in `trireme_model::kinds`: the path is parsed into a route, the route and
-//! method into a typed request, a verb executes it, and the result is encoded in the format that the client accepts.
-//! gRPC maps to the same typed requests.
+//! One set of handlers serves all kinds in `trireme_model::kinds`. The path is parsed into a route, and the route and
+//! method become a typed request. A verb executes that request, and the result is encoded in the format that the client
+//! accepts. gRPC calls map to the same typed requests.
 //!
-//! The modules are layers. Each imports only those listed before it, which `cargo xtask tidy` checks: [`config`],
+//! The modules are layers. Each imports only the modules listed before it, which `cargo xtask tidy` checks: [`config`],
 //! [`metrics`], [`request`], [`storage`], [`egress`], [`auth`], [`filters`], [`conversion`], [`aggregation`],
 //! [`admission`], [`registry`], [`controllers`], [`endpoints`], [`server`].
 //!
 //! Invariants:
 //! - The served custom resources are determined by the CRDs on the local replica.
-//! - Every write passes authorization and [`admission`], and is one Raft command with the revision that was read as its
-//!   precondition. A decision based on a stale read causes a conflict and is retried.
-//! - A write that waits for an external call holds nothing but its own object, and makes one call per decision.
-//! - Reads are linearizable unless the client requests otherwise. So are rejections and no-op writes.
-//! - No request blocks a thread, and expensive requests leave the runtime only through an [`Executor`]. Without one,
-//!   the crate runs unchanged in the simulator.
+//! - Every write passes authorization and [`admission`], and is committed as one Raft command. The command's
+//!   precondition is the revision that the write read, so a write based on a stale read causes a conflict and is
+//!   retried.
+//! - While a write waits for an external call, such as a webhook, it holds no resource other than its own object. The
+//!   write makes only one call for each decision that it needs.
+//! - Reads are linearizable unless the client requests otherwise. Rejected writes and no-op writes are also
+//!   linearizable.
+//! - No request blocks a thread, and expensive requests are moved off the async runtime only through an [`Executor`].
+//!   Without an `Executor`, the crate runs unchanged in the simulator.
 //!
 //! Out of scope: workload controllers and scheduling, the exec and port-forward protocols (proxied to the node),
-//! certificate management, and membership, whose gRPC service the server passes in.
+//! certificate management, and cluster membership. The server that embeds this crate passes in the membership gRPC
+//! service.
 
 #![forbid(unsafe_code)]
 

@@ -10,8 +10,9 @@ use trireme_raft::Replica;
 
 /// Upper bounds of the latency histogram, in seconds.
 const BUCKETS: [f64; 10] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0];
-/// Maximum number of distinct (verb, resource, code) series. All kinds and subresources with all verbs and the usual
-/// codes need fewer than 1,000. Beyond the limit, requests are counted under the resource `other`.
+/// Maximum number of distinct (verb, resource, code) series. Combining all kinds and subresources with all verbs and
+/// the usual response codes gives fewer than 1,000 series. Beyond the limit, requests are counted under the resource
+/// `other`.
 const MAX_SERIES: usize = 4096;
 
 #[derive(Default)]
@@ -53,7 +54,7 @@ pub(crate) struct Metrics {
     watchers: Arc<AtomicI64>,
 }
 
-/// A guard that increments a gauge until it is dropped.
+/// A guard that increments a gauge when it is created and decrements the gauge when it is dropped.
 pub(crate) struct GaugeGuard(Arc<AtomicI64>);
 
 impl Drop for GaugeGuard {

@@ -32,11 +32,12 @@ pub(crate) struct Registry {
     /// Serves TokenRequest and TokenReview.
     pub authenticator: Arc<Authenticator>,
     pub admission: AdmissionContext,
-    /// Namespace finalization also deletes the objects of aggregated API servers.
+    /// The client for aggregated API servers. Namespace finalization needs it to delete the namespace's objects on
+    /// those servers too.
     pub aggregation: Aggregation,
     /// Connects to conversion webhooks and node agents.
     pub egress: Egress,
-    /// Lists report their size to the work estimator of API Priority and Fairness.
+    /// The work estimator of API Priority and Fairness. List requests report the size of their collection to it.
     pub work_estimator: Arc<WorkEstimator>,
     pub frames: FrameCache,
     pub resource_metrics: ResourceMetrics,

@@ -91,8 +91,9 @@ impl Default for Configuration {
     }
 }
 
-/// A pure reconciler. `reconcile` may be called at any time, any number of times and for any key, including one that
-/// does not exist. It returns the writes needed to reach the desired state, or an empty plan if there are none.
+/// A pure reconciler. `reconcile` may be called at any time, any number of times and for any key, even if no object has
+/// that key. It returns a plan of the writes needed to reach the desired state. The plan is empty if no writes are
+/// needed.
 pub trait Controller: Send + Sync {
     fn name(&self) -> &'static str;
 
@@ -208,8 +209,8 @@ fn enqueue_namespace(
 
 /// Serializes a typed object to the JSON value that the API server accepts.
 pub(crate) fn object_value<T: Written>(object: &T) -> Value {
-    // Kubernetes types are maps with string keys, so serialization cannot fail. If it ever did, the API server would
-    // reject the null rather than store a partial object.
+    // Kubernetes types are maps with string keys, so serialization cannot fail. If it ever did, the result would be
+    // JSON `null`, which the API server rejects, so no partial object could be stored.
     object.write().unwrap_or_default()
 }
 
@@ -218,8 +219,8 @@ pub(crate) fn nonzero(count: i32) -> Option<i32> {
     (count != 0).then_some(count)
 }
 
-/// Truncates a timestamp to whole seconds, the precision of status fields. A written value must equal the value read
-/// back, or every comparison would find a difference.
+/// Truncates a timestamp to whole seconds, the precision of status fields. Without truncation, the value read back
+/// would differ from the value written, and every reconciliation would find the status out of date.
 pub(crate) fn truncate_to_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }

@@ -25,8 +25,8 @@ const NAME_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// Returns five pseudo-random characters of the name alphabet, derived from `seed`.
 pub(crate) fn name_suffix(seed: u64) -> String {
-    // Derive all characters from one number. Callers also advance the seed with `mix`, so mixing per character would
-    // repeat the previous suffix shifted by one.
+    // Derive all five characters from a single call to `mix`. Callers use `mix` to advance the seed between names, so
+    // calling `mix` once per character would make each suffix equal to the previous suffix shifted by one character.
     let mut state = mix(seed);
     let mut suffix = String::with_capacity(5);
     for _ in 0..5 {
@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn stored_hash_is_stable() {
-        // Changing these values would trigger a rollout of every Deployment in every cluster.
+        // These hashes determine `pod-template-hash`, so changing them would trigger a rollout of every Deployment in
+        // every cluster.
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a(b"a"), 0xaf63_dc4c_8601_ec8c);
         assert_eq!(encode_safe(1_234_567_890), "56789bcdf4");

@@ -16,8 +16,8 @@ use crate::intent::{Action, Subresource};
 use crate::key::ObjectKey;
 use crate::view::View;
 
-/// Maximum length of a generated claim name before its dash and five-character suffix, so that the name is a valid
-/// label value.
+/// Maximum length of the prefix of a generated claim name. With the dash and the five-character suffix appended, the
+/// name is still a valid label value.
 const MAX_NAME_PREFIX_BYTES: usize = 57;
 
 /// Returns the key of an object in the pod's namespace.
@@ -141,8 +141,8 @@ pub(crate) fn reserve(claim: &mut ResourceClaim, pod: &Pod) {
     });
 }
 
-/// Removes the reservations of these pod UIDs. Removing the last one also deallocates the claim, unless it was
-/// allocated manually.
+/// Removes the reservations of these pod UIDs. Removing the last reservation also deallocates the claim, unless the
+/// claim was allocated manually.
 pub(crate) fn release(claim: &ResourceClaim, uids: &[&str]) -> Action {
     let mut remaining = consumers(claim).to_vec();
     remaining.retain(|it| !uids.contains(&it.uid.as_str()));

@@ -32,7 +32,8 @@ impl Plan {
 
     /// Requests another reconciliation after a delay. The earliest request wins.
     pub(crate) fn requeue(&mut self, after: SignedDuration) {
-        // A delay of zero would busy-loop, and the caller's timer cannot resolve less than one tick anyway.
+        // With a delay of zero, the caller would reconcile in a busy loop. The caller's timer has a resolution of one
+        // millisecond anyway.
         let after = after.max(SignedDuration::from_millis(1));
         self.requeue_after = Some(self.requeue_after.map_or(after, |now| now.min(after)));
     }
@@ -46,14 +47,14 @@ pub struct Intent {
     /// Why the write is needed, for logs and `trireme explain`.
     pub reason: String,
     pub action: Action,
-    /// Ordering group. The intent is attempted only after all intents of lower waves have succeeded, and intents of the
-    /// same wave may run concurrently. Pods are created in slow-start waves of 1, 2, 4 and so on, so a template that is
-    /// never admitted costs one rejected request rather than hundreds.
+    /// The intent's ordering group, called a wave. The intent is attempted only after all intents of lower waves have
+    /// succeeded, and intents of the same wave may run concurrently. Pods are created in slow-start waves of 1, 2, 4
+    /// pods and so on, so a pod template that admission always rejects costs one rejected request rather than hundreds.
     pub wave: u32,
     /// Event to record when the action succeeds, or immediately for [`Action::Record`].
     pub event: Option<EventRecord>,
     /// Precondition: none of these objects may exist. They are looked up in the API server, because the view may be
-    /// stale. If one exists, the intent is dropped and the key is requeued.
+    /// stale. If any of them exists, the intent is dropped and the key is requeued.
     pub absent: Vec<Absent>,
     /// Event to record if the action fails for a reason other than a conflict. The error text is appended to its
     /// message.
@@ -133,8 +134,8 @@ pub enum Action {
         /// The cluster's CA certificate, for clients that use the token.
         ca_pem: String,
     },
-    /// Signs a CertificateSigningRequest, or records in it why signing failed. Its UID and resource version are
-    /// preconditions.
+    /// Signs a CertificateSigningRequest (CSR), or records in the CSR's status why signing failed. The CSR's UID and
+    /// resource version are preconditions.
     SignCsr { request: Value },
     /// Only records the intent's event.
     Record,

@@ -1,5 +1,6 @@
-//! Injected bugs that the simulator must detect. Each is active only while it is enabled, and only the simulator
-//! enables them. They are compiled into every build, so that the simulated code is the code that ships.
+//! Deliberately injected bugs, which verify that the simulator detects such bugs. A bug has no effect unless it is
+//! enabled, and only the simulator enables bugs. They are compiled into every build, so that the simulator runs the
+//! same code that is released.
 
 use std::cell::Cell;
 
@@ -7,8 +8,8 @@ use std::cell::Cell;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Bug {
-    /// A StatefulSet force-deletes a pod on an unreachable node, although it may still be running. Property: at most
-    /// one pod with a given name runs across all nodes.
+    /// A StatefulSet force-deletes a pod on an unreachable node, although the pod may still be running. Property: at
+    /// most one pod with a given name runs across all nodes.
     SilentPodReplaced = 1,
     /// A Job writes its status without a resource version precondition. Property: every succeeded pod is counted.
     StaleJobTrusted = 1 << 1,

@@ -22,8 +22,9 @@ pub(crate) fn is_terminating(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
-/// Returns true if the pod is neither finished nor terminating, and so counts as a replica. A pod stuck terminating on
-/// an unreachable node is not active, so its replacement need not wait for that node.
+/// Returns true if the pod is neither finished nor terminating, in which case it counts as a replica. A pod that is
+/// stuck terminating on an unreachable node is not active, so a replacement pod can be created without waiting for that
+/// node.
 pub(crate) fn is_active(pod: &Pod) -> bool {
     !is_finished(pod) && !is_terminating(pod)
 }

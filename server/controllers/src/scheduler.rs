@@ -1,9 +1,10 @@
 //! The scheduler: assigns pending pods to nodes, or reports why they are unschedulable.
 //!
-//! One plan schedules many pods in order of priority and age, and accounts for each placement before the next.
-//! Filtering and scoring reproduce kube-scheduler's default plugins, including their names, weights, rounding and
-//! messages. The seed breaks ties. As in kube-scheduler, large clusters are sampled: the search stops once enough
-//! feasible nodes are found. The pods of a gang are scheduled together.
+//! One plan schedules many pods in order of priority and age, and accounts for each placement before it places the next
+//! pod. Filtering and scoring reproduce kube-scheduler's default plugins, including their names, weights, rounding and
+//! messages. Ties between nodes are broken with the plan's random seed. As in kube-scheduler, the nodes of a large
+//! cluster are sampled: the search stops once enough feasible nodes are found. The pods of a gang (a PodGroup with a
+//! minimum pod count) are scheduled together.
 
 mod cluster;
 mod cycle_state;
@@ -56,14 +57,15 @@ pub use what_if::{Outcome, PodOutcome, WhatIfError, affects_placement, has_pods,
 /// The default scheduler's name. An empty `spec.schedulerName` also selects it.
 pub const SCHEDULER_NAME: &str = scheduler::DEFAULT;
 
-/// Maximum number of bindings per plan, so that the first pods of a burst do not wait for the last. The rest are left
-/// to the next plan, which is requested immediately.
+/// Maximum number of bindings per plan, so that the first pods of a burst are bound without waiting until the last pods
+/// are placed. The remaining pods are left to the next plan, which is requested immediately.
 const MAX_PODS_PER_PLAN: usize = 2000;
 
 /// Condition message for a pod with scheduling gates.
 const GATED_MESSAGE: &str = "Scheduling is blocked due to non-empty scheduling gates";
 
-/// Condition reason for a pod that fits on no node. Unlike gating, this also emits an event.
+/// Condition reason for a pod that fits on no node. Setting this reason also emits an event, which is not the case for
+/// a pod with scheduling gates.
 const UNSCHEDULABLE: &str = "Unschedulable";
 
 /// Returns true if a change to an object of this kind may make a pending pod schedulable.
@@ -87,7 +89,8 @@ pub fn affects_scheduling(kind: &Kind) -> bool {
     .contains(&kind)
 }
 
-/// Returns the kinds that the scheduler reads. A view with these kinds makes the same decisions as the cluster.
+/// Returns the kinds that the scheduler reads. Given a view that contains these kinds, the scheduler makes the same
+/// decisions as it does in the cluster.
 pub fn required_kinds() -> [&'static Kind; 18] {
     [
         kinds::POD,
@@ -140,8 +143,9 @@ fn priority(pod: &Pod) -> i32 {
         .unwrap_or(0)
 }
 
-/// Returns the scheduling queue, sorted by priority and then by age. Gated pods get their condition instead, and pods
-/// in backoff cause a requeue.
+/// Returns the scheduling queue, sorted by priority and then by age. Pods with scheduling gates are not queued; their
+/// `PodScheduled` condition is updated instead. Pods in backoff are not queued either; the plan requests a requeue for
+/// them.
 fn queue<'a>(view: &'a View, plan: &mut Plan) -> Vec<QueueItem<'a>> {
     let mut queue: Vec<&Arc<Pod>> = Vec::new();
     let schedulers = view.schedulers();

@@ -34,7 +34,7 @@ pub(crate) fn annotation<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a
     metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-/// Returns the PVCs that a pod mounts, each with whether it belongs to an ephemeral volume.
+/// Returns the PVCs that a pod mounts, each with a flag that is true if the PVC belongs to an ephemeral volume.
 pub(crate) fn claims_of(pod: &Pod) -> impl Iterator<Item = (ObjectKey, bool)> + '_ {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
@@ -348,7 +348,8 @@ pub(crate) fn reserve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
             "uid": metadata.uid,
         }},
     });
-    // Do not annotate a PV that a user pre-bound, so that it stays reserved if the PVC binds elsewhere.
+    // Do not add the `bound-by-controller` annotation to a PV that a user pre-bound. Without the annotation, the PV
+    // stays reserved even if the PVC binds to another PV.
     if !is_reserved_for_claim(volume, claim) {
         patch["metadata"]["annotations"] = json!({BOUND_BY_CONTROLLER: "yes"});
     }

@@ -73,7 +73,8 @@ pub enum ViewError {
     Nameless { kind: String },
 }
 
-/// Initial backoff for a pod whose binding failed. It doubles up to the maximum, with kube-scheduler's defaults.
+/// Initial backoff for a pod whose binding failed. The backoff doubles with each failure, up to `MAX_BINDING_BACKOFF`.
+/// Both values are kube-scheduler's defaults.
 const INITIAL_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
 const MAX_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 
@@ -87,14 +88,16 @@ pub struct View {
     pub(crate) index: Indexes,
     pub(crate) usage: Usage,
     pub(crate) heartbeats: Heartbeats,
-    /// Missing nodes that still have pods bound to them, each with the view time when that was first observed.
+    /// Missing nodes that still have pods bound to them, each with the view time at which the node was first observed
+    /// to be missing.
     absent_nodes: BTreeMap<String, Timestamp>,
-    /// Assumed pods: those that this scheduler has bound but whose binding the watch has not delivered yet, with their
-    /// UID and node.
+    /// The assumed pods, each with its UID and node. A pod is assumed if this scheduler has bound it but the watch has
+    /// not delivered the binding yet.
     assumed: BTreeMap<ObjectKey, (String, String)>,
     /// Pods whose binding failed, with the number of consecutive failures and the end of their backoff.
     failed_bindings: BTreeMap<ObjectKey, (u32, Timestamp)>,
-    /// The last API error for each controller and key, kept until one of its writes succeeds.
+    /// The last API error for each controller and key. The error is kept until a write by that controller for that key
+    /// succeeds.
     failures: BTreeMap<(&'static str, ObjectKey), String>,
     metrics: Option<PodMetrics>,
     /// The scaling history of each HPA.
@@ -154,8 +157,8 @@ impl View {
         self.now = self.now.max(now);
     }
 
-    /// Applies one change and returns the object before and after it. Both are `None` if an unknown object was deleted.
-    /// A malformed object leaves the view unchanged.
+    /// Applies one change, and returns the object as it was before and after the change. Both are `None` if the change
+    /// deletes an object that is not in the view. A malformed object leaves the view unchanged.
     pub fn update(&mut self, kind: &Kind, change: Change) -> Result<Transition, ViewError> {
         match change {
             Change::Upsert(value) => {
@@ -236,8 +239,8 @@ impl View {
         self.upsert(Object::Pod(existing));
     }
 
-    /// Reverts an assumption after the binding failed. The pod becomes pending again, with a backoff so that an
-    /// unbindable pod does not keep the scheduler busy.
+    /// Reverts [`View::assume`] after the binding failed. The pod becomes pending again, with a backoff so that a pod
+    /// that cannot be bound does not keep the scheduler busy.
     pub fn forget_assumed(&mut self, pod: &ObjectKey) {
         if self.assumed.remove(pod).is_none() {
             return;
@@ -260,8 +263,8 @@ impl View {
         }
     }
 
-    /// Records the API error from a write by `controller` for `key`, or clears it if `error` is `None`. Conditions such
-    /// as `ReplicaFailure` report it.
+    /// Records the API error from a write by `controller` for `key`, or clears the recorded error if `error` is `None`.
+    /// Conditions such as `ReplicaFailure` report the recorded error.
     pub fn record_failure(
         &mut self,
         controller: &'static str,
@@ -274,7 +277,7 @@ impl View {
         };
     }
 
-    /// Returns when the backoff of a pod whose binding failed ends, if it is still in backoff.
+    /// If the pod is in backoff after a failed binding, returns the time at which the backoff ends.
     pub(crate) fn backs_off_until(&self, pod: &ObjectKey) -> Option<Timestamp> {
         let (_, until) = self.failed_bindings.get(pod)?;
         (*until > self.now).then_some(*until)
@@ -286,8 +289,8 @@ impl View {
             .map(String::as_str)
     }
 
-    /// Reapplies an assumed binding, because the watch may deliver another change to the pod that still shows it
-    /// unbound.
+    /// Sets the assumed node on an updated pod. Before the watch delivers the binding, it may deliver an earlier change
+    /// in which the pod is still unbound.
     fn with_assumption(&mut self, pod: Arc<Pod>) -> Arc<Pod> {
         let key = ObjectKey::of(&pod.metadata);
         let Some((uid, node)) = self.assumed.get(&key) else {

@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 use trireme_api::Api;
 use trireme_raft::{Replica, ReplicaStatus};
 
-/// Interval between endpoint updates. A new leader also waits this long for its followers' first response before it
-/// publishes.
+/// Interval between endpoint updates. Before its first update, a new leader also waits this long for its followers to
+/// respond.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the API addresses of the voters that respond to the leader and are not waiting for a snapshot.

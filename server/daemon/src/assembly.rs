@@ -1,7 +1,8 @@
-//! Assembles the parts of a server above its Raft replica: the API server with the xDS service, the mesh informer, and
-//! compaction.
+//! Assembles the parts of a server that run on top of its Raft replica: the API server with the xDS service, the mesh
+//! informer, and compaction.
 //!
-//! It needs neither a data directory nor TLS, so simulated servers are built from the same parts in the same way.
+//! The assembly needs neither a data directory nor TLS, so simulated servers can be built from the same parts in the
+//! same way.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Audit log backend: writes the log file and reloads the audit policy.
 //!
 //! A dedicated thread writes the lines, so requests never wait for the disk. If the disk is too slow or full, lines are
-//! dropped; this is logged once and counted in `/metrics`.
+//! dropped. The loss is logged once, and the dropped lines are counted in `/metrics`.
 
 mod rotation;
 
@@ -21,7 +21,7 @@ pub use rotation::Rotation;
 
 /// Maximum size of the queued lines: about ten seconds of a busy server's output.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
-/// Target size of one write, if that much is queued.
+/// Queued lines are combined into one write until the write reaches this size.
 const BATCH_BYTES: usize = 64 << 10;
 /// Interval between checks of the policy file for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,7 +43,7 @@ pub struct AuditOptions {
 struct Shared {
     queued_bytes: AtomicUsize,
     lost: AtomicU64,
-    /// True if the current loss of lines has been logged.
+    /// True if an error has already been logged for the current period in which lines are being dropped.
     loss_logged: AtomicBool,
 }
 

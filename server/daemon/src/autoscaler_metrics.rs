@@ -1,4 +1,5 @@
-//! Polls pod resource metrics and custom and external metrics for HorizontalPodAutoscalers, as long as any exist.
+//! Polls pod resource metrics, custom metrics and external metrics for HorizontalPodAutoscalers. Polling runs only
+//! while at least one HorizontalPodAutoscaler exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,8 +18,8 @@ use trireme_model::{kinds, meta};
 
 /// Poll interval, the same as the sync period of Kubernetes' autoscaler.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// Maximum number of namespaces whose pod metrics are listed concurrently, and of concurrent adapter queries.
-/// Concurrent lists share their requests to the nodes.
+/// Concurrency limit for listing pod metrics (one list per namespace), and also for querying metrics adapters. Lists
+/// that run at the same time share the API server's requests to the nodes.
 const CONCURRENT_LISTS: usize = 8;
 
 pub struct Usage {
@@ -76,8 +77,8 @@ impl MetricsPoller {
     }
 }
 
-/// Returns the metrics of all pods in these namespaces. A namespace whose list fails is omitted, and its autoscalers
-/// then report missing metrics.
+/// Returns the metrics of all pods in these namespaces. If listing a namespace's metrics fails, the namespace is
+/// omitted, and its autoscalers then report missing metrics.
 async fn measure(client: Client, namespaces: BTreeSet<String>) -> BTreeMap<ObjectKey, PodUsage> {
     let lists = namespaces.into_iter().map(|namespace| {
         let client = client.clone();
@@ -121,7 +122,8 @@ async fn query_adapters(
         .await
 }
 
-/// Extracts the values of a MetricValueList, or of an ExternalMetricValueList, whose values have no object name.
+/// Extracts the values of a MetricValueList or an ExternalMetricValueList. The values of an ExternalMetricValueList
+/// have no object name.
 fn values(list: &Value) -> Vec<(String, i64)> {
     let items = list["items"].as_array().into_iter().flatten();
     let value = |item: &Value| {

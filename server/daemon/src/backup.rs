@@ -7,8 +7,8 @@
 //! SHA-256 of everything above
 //! ```
 //!
-//! A backup contains no credentials: restoring it creates a new cluster with its own CA and join token. It does contain
-//! the encryption key for Secrets, unless that was explicitly omitted.
+//! A backup contains no cluster credentials: restoring it creates a new cluster with its own CA and join token. The
+//! backup does contain the encryption key for Secrets, unless the user chose to omit the key.
 
 mod file;
 mod restore;
@@ -30,8 +30,8 @@ use crate::directory::Identity;
 use crate::secrets::ENCRYPTION_CLUSTER_VERSION;
 use crate::secrets::root::Root;
 
-/// Writes a backup of the replica's applied state. After a read barrier, that includes all previously acknowledged
-/// writes.
+/// Writes a backup of the replica's applied state. If the caller has performed a read barrier first, the backup
+/// includes all writes that were acknowledged before the barrier.
 pub(crate) fn write(
     replica: &Replica,
     identity: &Identity,

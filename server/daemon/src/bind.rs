@@ -7,13 +7,15 @@ use trireme_model::kinds::Kinds;
 
 use crate::execute::{Failure, Outcome, execute_intent, report_result};
 
-/// Number of pods per call. A call costs about as much as binding one pod, and returns when its last pod is bound.
+/// Number of pods per `Bind` call. The overhead of a call is about the same as the cost of binding one pod, and a call
+/// returns only when its last pod is bound.
 const PODS_PER_CALL: usize = 128;
-/// Number of concurrent calls: while one waits for the disk, the others are processed. The limit leaves capacity for
-/// users' writes.
+/// Number of concurrent `Bind` calls, so that the server can process other calls while one call waits for the disk. The
+/// limit leaves capacity for users' writes.
 const MAX_CONCURRENT_CALLS: usize = 4;
-/// Concurrency per batch when the server does not support batch binding and each binding is a separate call. All
-/// batches together then have as many writes in flight as any other plan.
+/// Number of concurrent bindings per batch when the server does not support batch binding, so that each binding is a
+/// separate call. With this value, all batches together have the same limit on writes in flight as any other
+/// controller's plan.
 const FALLBACK_CONCURRENCY: usize = 16;
 
 /// Executes intents that are all bindings.

@@ -129,8 +129,9 @@ impl Cluster for ClusterService {
                 let secrets_key =
                     secrets_key.map_err(|error| Status::internal(error.to_string()))?;
                 reply.secrets_key = secrets_key.unwrap_or_default();
-                // A wiped server must rejoin under a new ID, because it has lost the record of its votes. 48 random
-                // bits are short enough to read, and collisions are unlikely.
+                // A server whose data was wiped must rejoin under a new ID, because it has lost the record of its Raft
+                // votes. The ID has 48 random bits, which keeps it short enough for people to read while making
+                // collisions unlikely.
                 reply.server_id = rand::random::<u64>() >> 16 | 1;
             }
             join_request::Role::Unspecified => {
@@ -307,8 +308,8 @@ impl Cluster for ClusterService {
                     }
                 });
             servers.extend(futures_util::future::join_all(pending).await);
-            // An unreachable server cannot report its role, so take it from the membership: a learner must not count
-            // towards the quorum.
+            // An unreachable server cannot report its role, so take the role from the Raft membership. Otherwise an
+            // unreachable learner could be counted towards the quorum.
             for server in &mut servers {
                 if server
                     .server
@@ -337,15 +338,16 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
-    /// Returns true if `token` is the one in this server's data directory and the leader has not published it yet.
+    /// Returns true if `token` is the join token in this server's data directory and the leader has not published that
+    /// token to the cluster yet.
     fn awaits_publication(&self, token: &JoinToken) -> bool {
         let local = self.directory.read("token").ok().flatten();
         let published = self.directory.read(TOKEN_PUBLISHED).ok().flatten();
         published.is_none() && local.and_then(|local| local.parse().ok()).as_ref() == Some(token)
     }
 
-    /// Rejects a join if a Ready node with the same name has another address. Otherwise the joining machine takes over
-    /// the Node object, as a reinstalled machine does.
+    /// Rejects a join if a Ready node with the same name has a different address. In all other cases the joining
+    /// machine takes over any existing Node object of that name, which is what a reinstalled machine needs.
     fn check_node_name_available(&self, request: &JoinRequest) -> Result<(), Status> {
         let node = renewal::node(&self.replica, &request.name)?.unwrap_or_default();
         let entry = |list: &str, kind: &str, field: &str| {
@@ -434,8 +436,8 @@ impl ClusterService {
         Ok(Some(member.api_address.clone()))
     }
 
-    /// Removes the old member when a wiped server rejoins with the same name and address but a new ID. The same name at
-    /// another address is rejected.
+    /// Removes the old Raft member when a server whose data was wiped rejoins with the same name and address but a new
+    /// ID. Returns an error if a member with the same name has a different address.
     async fn remove_previous_incarnation(&self, server: &Server) -> Result<(), Status> {
         let status = self.replica.status();
         for (id, member) in &status.members {

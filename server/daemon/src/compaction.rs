@@ -9,11 +9,12 @@ use tokio_util::sync::CancellationToken;
 use trireme_raft::Replica;
 use trireme_state::Command;
 
-/// Number of revision samples per retention period. Revisions are therefore kept for up to a tenth longer than the
-/// period.
+/// Number of times per retention period that the current revision is sampled. Compaction happens only at sampled
+/// revisions, so a revision may be kept up to a tenth longer than the retention period.
 const SAMPLES: u32 = 10;
 
-/// Runs until cancelled. Every server takes samples, so that a new leader knows which revisions are old.
+/// Runs until cancelled. Only the leader compacts, but every server periodically samples the current revision, so that
+/// a new leader already knows which revisions are old.
 pub async fn run(replica: Arc<Replica>, history: Duration, shutdown: CancellationToken) {
     let mut samples = VecDeque::new();
     let leadership = replica.leadership();

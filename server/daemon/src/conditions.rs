@@ -17,17 +17,20 @@ use crate::event;
 use crate::execute::execute;
 
 /// Minimum interval between passes over all objects. A burst of changes, such as `kubectl apply` of a directory, is
-/// evaluated once, after the objects that refer to each other all exist.
+/// then evaluated only once, when all the objects that refer to each other have been created.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// Delay after a write was rejected. A quota or policy is unlikely to accept an immediate retry.
+/// Delay after a write was rejected. The quota or admission policy that rejected the write would probably reject an
+/// immediate retry too.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(3);
-/// Events expire after an hour. A warning that still applies is recorded again before that.
+/// Interval at which a warning that still applies is recorded again. It is shorter than the one hour after which Events
+/// expire.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 /// Identifies a warning: the object's UID, the reason and the message.
 type WarningKey = (String, &'static str, String);
 
-/// Records the warnings that are not in `recorded`, and replaces its contents with the current ones.
+/// Records an Event for each warning in `current` that is not in `recorded`, and then replaces the contents of
+/// `recorded` with the current warnings.
 fn record_new(
     recorder: &EventRecorder,
     recorded: &mut BTreeSet<WarningKey>,
@@ -56,7 +59,7 @@ pub async fn run(
     mut changes: watch::Receiver<u64>,
     shutdown: CancellationToken,
 ) {
-    // Only built-in objects are written.
+    // This controller writes only objects of built-in kinds, so it does not need the kinds that CRDs define.
     let kinds = Kinds::built_in();
     let mut settled = false;
     let mut recorded = BTreeSet::new();
@@ -72,7 +75,7 @@ pub async fn run(
             () = shutdown.cancelled() => return,
         }
         if settled {
-            // Wait for the rest of a burst.
+            // Wait for the rest of a burst of changes before evaluating the objects.
             settled = false;
             continue;
         }

@@ -30,13 +30,15 @@ use crate::execute::{Outcome, execute, is_binding};
 use crate::informer::{self, Informer, InformerUpdate};
 use crate::{csr_signer, stored};
 
-/// Maximum number of plans that execute concurrently. Each has its own writes in flight; more would only queue in Raft.
+/// Maximum number of plans that execute concurrently. Each plan has its own writes in flight, so the writes of
+/// additional plans would only wait in the Raft queue.
 const MAX_CONCURRENT_PLANS: usize = 64;
 /// Initial delay of the exponential backoff for a key whose plan failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Maximum number of scheduler plans whose bindings are in flight while the next plan is computed. The view assumes
-/// that those pods are bound; with more plans, a rejected binding would be noticed late.
+/// that the pods of those plans are bound. With a higher limit, the scheduler would keep planning on that assumption
+/// for longer before it noticed a rejected binding.
 const MAX_BINDING_PLANS: usize = 4;
 /// Delay before the scheduler runs again after a failed write other than a binding.
 const SCHEDULER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,22 +53,24 @@ struct ControlLoop {
     recorder: EventRecorder,
     view: View,
     controllers: Vec<Box<dyn Controller>>,
-    /// Index of the scheduler, one past the last controller's. Its key is always empty.
+    /// The controller index that stands for the scheduler in work items: the index of the last controller plus one. The
+    /// scheduler's work item always has an empty key.
     scheduler: usize,
     /// Binding plans that are waiting to be executed.
     bindings: VecDeque<Plan>,
     /// Number of binding plans that are waiting or executing.
     pending_binding_plans: usize,
-    /// Time until which the scheduler is paused. After each plan, it pauses for as long as planning took: with
-    /// unschedulable pods, every change triggers a plan, which would otherwise starve everything else of CPU.
+    /// The time until which the scheduler is paused. After each plan, the scheduler pauses for as long as planning
+    /// took. While there are unschedulable pods, every change triggers a new plan, so without the pause the scheduler
+    /// would starve all other work of CPU.
     scheduler_paused_until: Instant,
     ready: BTreeSet<WorkItem>,
     delayed: BTreeSet<(Instant, WorkItem)>,
-    /// Due time of each delayed item, so that an item has at most one delay.
+    /// The due time of each delayed item. This map ensures that an item appears at most once in `delayed`.
     due: BTreeMap<WorkItem, Instant>,
     /// Items whose plan is executing. The value is true if the item was queued again meanwhile.
     busy: BTreeMap<WorkItem, bool>,
-    /// Revision of each item's last writes, until the view has reached it.
+    /// The revision of each item's last writes. An entry is removed once the view has reached that revision.
     unobserved_writes: BTreeMap<WorkItem, Revision>,
     /// Number of consecutive failures of each item.
     failures: BTreeMap<WorkItem, u32>,
@@ -96,7 +100,8 @@ pub async fn run(
     resume_panic(thread.await);
 }
 
-/// Propagates a task's panic. A panic is a bug, and the process must not continue with part of it stopped.
+/// Propagates a task's panic to the caller. A panic is a bug, and the process must not keep running while one of its
+/// tasks has stopped.
 pub(crate) fn resume_panic<T>(joined: Result<T, JoinError>) -> Option<T> {
     match joined {
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -160,7 +165,8 @@ impl ControlLoop {
                 Some(finished) = running.join_next() => self.finish(finished),
                 () = tokio::time::sleep_until(wake) => {}
             }
-            // Collect finished plans on every iteration, so that a stream of updates cannot starve them.
+            // Collect finished plans on every iteration, so that a continuous stream of watch updates cannot delay
+            // their handling indefinitely.
             while let Some(finished) = running.try_join_next() {
                 self.finish(finished);
             }
@@ -348,7 +354,7 @@ impl ControlLoop {
         plan
     }
 
-    /// Reconciles queued items until one produces a non-empty plan, and returns it.
+    /// Reconciles queued items until an item produces a non-empty plan, and returns that item and its plan.
     fn decide(&mut self) -> Option<(WorkItem, Plan)> {
         loop {
             if let Some(bindings) = self.bindings.pop_front() {
@@ -379,8 +385,8 @@ impl ControlLoop {
         }
     }
 
-    /// Returns true if the item is in backoff. It then waits even if something changes, so a write that keeps failing
-    /// costs one request per interval.
+    /// Returns true if the item is in backoff. Such an item is not reconciled even if the view changes, so a write that
+    /// keeps failing costs only one request per backoff interval.
     fn backing_off(&self, item: &WorkItem) -> bool {
         self.failures.contains_key(item)
             && self.due.get(item).is_some_and(|due| *due > Instant::now())
@@ -411,8 +417,8 @@ impl ControlLoop {
             }
             return;
         }
-        // Wait for the view to include these writes even if the plan partially failed, so that the next plan does not
-        // allocate again what this one has allocated.
+        // Wait for the view to include these writes even if the plan partially failed. Otherwise the next plan could
+        // allocate the same resources a second time.
         if let Some(written) = outcome.written.filter(|it| *it > self.view_revision) {
             self.unobserved_writes.insert(item.clone(), written);
         }

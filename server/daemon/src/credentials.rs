@@ -1,5 +1,5 @@
-//! Certificate rotation for a server: issues its own certificates and the administrator's with the CA keys that it
-//! holds, and renews them while it runs.
+//! Certificate rotation for a server. The server holds the CA keys, and uses them to issue its own certificates and the
+//! administrator's certificate. It renews these certificates while it runs.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,8 @@ use crate::bootstrap::issue_server_certificates;
 use crate::directory::{Directory, Identity};
 use crate::kubeconfig::kubeconfig;
 
-/// Maximum interval between checks, in case the machine was suspended or its clock was changed.
+/// Maximum interval between checks for certificates that are due for renewal. A longer sleep could miss the renewal
+/// time if the machine is suspended or its clock is changed.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Delay after a failed renewal, for example on a full disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -24,12 +25,14 @@ pub struct Credentials {
     pub directory: Directory,
     pub identity: Identity,
     pub peer_ca: Arc<CertificateAuthority>,
-    /// The CAs that this server trusts, for its API clients and for other servers' APIs.
+    /// The CAs that this server trusts, both to verify its API clients and to verify the other servers when it calls
+    /// their APIs.
     pub trust: Arc<TrustStore>,
     ca: RwLock<Arc<CertificateAuthority>>,
     /// Number of CA rotations since startup.
     ca_rotations: watch::Sender<u64>,
-    /// The certificate that is presented to clients and to other servers' APIs.
+    /// The certificate that this server presents to its API clients, and also as a client certificate when it calls the
+    /// APIs of other servers.
     pub server: Arc<ReloadableCertificate>,
     /// The certificate that is presented to Raft peers.
     pub peer: Arc<ReloadableCertificate>,
@@ -37,8 +40,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Loads the credentials from the data directory. Certificates are reissued first if they are due or the server's
-    /// address has changed, so a server can start after any downtime.
+    /// Loads the credentials from the data directory. Certificates are reissued first if they are due for renewal or
+    /// the server's address has changed, so a server can start even if its certificates expired while it was down.
     pub fn open(
         directory: &Directory,
         identity: &Identity,
@@ -145,8 +148,8 @@ impl Credentials {
         Ok(delay.clamp(Duration::from_secs(1), MAX_CHECK_INTERVAL))
     }
 
-    /// Writes the administrator's kubeconfig, renewing its certificate if due. Every server has one, in case the first
-    /// server is lost.
+    /// Writes the administrator's kubeconfig, renewing the administrator's certificate if it is due. Every server
+    /// writes a kubeconfig, in case the first server is lost.
     pub fn write_kubeconfig(&self) -> Result<()> {
         let now = SystemTime::now();
         let stored = self.directory.credential("admin")?;

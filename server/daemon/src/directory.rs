@@ -35,7 +35,8 @@ pub struct Identity {
     pub api_address: String,
     /// `host:port` at which other servers reach the Raft port.
     pub peer_address: String,
-    /// The primary pod CIDR. If that is IPv6, the IPv4 CIDR follows it in a dual-stack cluster.
+    /// The pod CIDR of the primary IP family. In a dual-stack cluster whose primary family is IPv6, the IPv4 CIDR
+    /// follows after a comma.
     pub cluster_cidr: String,
     pub service_cidr: String,
     pub cluster_domain: String,

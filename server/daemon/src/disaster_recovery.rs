@@ -27,7 +27,8 @@ fn open(data: &Path) -> Result<(Directory, Identity)> {
     Ok((directory, identity))
 }
 
-/// Returns the state that the stopped server in `data` could recover, without changing it.
+/// Returns the state that could be recovered from the stopped server in the directory `data`. Does not modify the
+/// directory.
 pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
     let (directory, identity) = open(data)?;
     let ca = required(&directory, "peer-ca")?;
@@ -42,8 +43,9 @@ pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
     Ok((identity, found))
 }
 
-/// Makes the stopped server in `data` the only member of its cluster. Clients, nodes and tokens remain valid. The peer
-/// CA is replaced, so the lost servers can no longer exchange Raft messages with it.
+/// Makes the stopped server in the directory `data` the only member of its cluster. Existing client credentials, node
+/// credentials and tokens remain valid. The peer CA is replaced, so the lost servers can no longer exchange Raft
+/// messages with the recovered server.
 pub fn recover(data: &Path, accept_data_loss: bool) -> Result<(Identity, Survivor)> {
     let (directory, mut identity) = open(data)?;
     let store = directory.store();

@@ -1,5 +1,5 @@
-//! Pod and Service CIDRs from `--cluster-cidr` and `--service-cidr`: the primary IP family, optionally followed by a
-//! comma and the secondary one (dual-stack).
+//! Pod and Service CIDRs from `--cluster-cidr` and `--service-cidr`. Each flag contains the CIDR of the primary IP
+//! family, optionally followed by a comma and the CIDR of the secondary family (dual-stack).
 
 use std::net::IpAddr;
 
@@ -114,8 +114,8 @@ fn read_ipv4(text: &str) -> Result<IpRange> {
     }
 }
 
-/// Rejects a machine address that is not in the cluster's primary IP family, which pods could not reach. Servers of an
-/// IPv4 cluster are exempt.
+/// Rejects a machine address that is not in the cluster's primary IP family, because pods could not reach such an
+/// address. Servers of an IPv4 cluster are exempt.
 pub(crate) fn check_address(cluster_cidr: &str, address: IpAddr, is_server: bool) -> Result<()> {
     let family = match (is_ipv6_first(cluster_cidr), address) {
         (true, IpAddr::V4(_)) => "IPv6",
@@ -128,8 +128,8 @@ pub(crate) fn check_address(cluster_cidr: &str, address: IpAddr, is_server: bool
     )
 }
 
-/// Stores the IPv6 CIDRs from the flags in `identity`, and returns true if it had none. They can never change
-/// afterwards, because Pods and Services hold addresses from them.
+/// Stores the IPv6 CIDRs from the flags in `identity`, and returns true if `identity` had no IPv6 CIDRs before. Once
+/// set, the CIDRs can never change, because Pods and Services have addresses from them.
 pub(crate) fn enable_ipv6(identity: &mut Identity, ipv6: Option<Ipv6>) -> Result<bool> {
     let Some(requested) = ipv6.map(|it| it.to_string()) else {
         return Ok(false);

@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use trireme_client::{Event, EventRecorder};
 use trireme_controllers::{EventKind, EventRecord};
 
-/// Queues a controller's event. `at` is the time at which the action started, so that its consequences, such as the
-/// node starting a bound pod, have later events.
+/// Queues a controller's event. `at` is the time at which the action started rather than finished. Events that result
+/// from the action, such as the node starting a bound pod, therefore have later timestamps than this event.
 pub fn record(
     recorder: &EventRecorder,
     component: &'static str,

@@ -10,10 +10,12 @@ use trireme_state::Revision;
 
 use crate::{bind, event};
 
-/// Maximum concurrent writes per plan: enough to fill a Raft batch, but not enough to starve users.
+/// Maximum number of concurrent writes per plan. This is enough to fill a batch of Raft log entries, but low enough
+/// that users' writes are not starved.
 const MAX_CONCURRENT_WRITES: usize = 64;
 
-/// Lifetime of a token that must last as long as its Secret: the maximum that can be requested.
+/// The lifetime of a service account token that is stored in a Secret. The token must stay valid as long as the Secret
+/// exists, so this is the maximum lifetime that can be requested.
 const MAX_TOKEN_LIFETIME_SECONDS: u64 = 1 << 32;
 
 /// The result of executing a plan.
@@ -23,7 +25,8 @@ pub struct Outcome {
     pub written: WrittenRevision,
     /// Pods whose binding failed. They must be removed from the scheduler's assumed pods.
     pub unbound: Vec<(String, String)>,
-    /// True if a precondition failed because the view was stale. Reconcile again after it has advanced.
+    /// True if a precondition failed because the view was stale. The key must be reconciled again after the view has
+    /// advanced.
     pub conflict: bool,
     /// The first error other than a conflict.
     pub rejection: Option<String>,
@@ -78,7 +81,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Creates the failure of an intent whose outcome is unknown.
+    /// Creates the `Failure` for an intent that may or may not have taken effect.
     pub(crate) fn unknown(intent: &Intent, error: &Error) -> Failure {
         Failure {
             conflict: false,
@@ -159,7 +162,7 @@ pub(crate) fn report_result(
     }
 }
 
-/// Returns a failure if an object that must not exist does, or if the check fails.
+/// Checks an intent's `Absent` precondition. Returns a failure if the object exists or if the lookup fails.
 async fn check_absent(client: &Client, object: &Absent, action: &Action) -> Option<Failure> {
     let (conflict, message) = match client
         .get(&object.kind, &object.namespace, &object.name)
@@ -251,7 +254,8 @@ async fn perform(
             Ok(None)
         }
         Action::FinalizeNamespace { name, object } => {
-            // The view may not include the newest objects yet, so check against the API.
+            // The view may not include the newest objects yet, so ask the API server whether the namespace is really
+            // empty.
             let watched = served.watchable().into_iter();
             let remaining =
                 first_nonempty_kind(client, watched.filter(Kind::is_namespaced), Some(name));
@@ -275,7 +279,7 @@ async fn perform(
             name,
             patch,
         } => {
-            // The view may not include the newest custom resources yet, so check against the API.
+            // The view may not include the newest custom resources yet, so ask the API server whether any remain.
             let objects = objects.iter().cloned();
             if let Some(remaining) = first_nonempty_kind(client, objects, None).await? {
                 return Err(Error::Request(format!(
@@ -344,7 +348,8 @@ pub(crate) fn is_binding(intent: &Intent) -> bool {
     matches!(intent.action, Action::Bind { .. })
 }
 
-/// Returns the first of `kinds` that has an object, in `namespace` or else cluster-wide.
+/// Returns the first kind in `kinds` of which at least one object exists. Searches only `namespace` if it is set, and
+/// the whole cluster otherwise.
 async fn first_nonempty_kind(
     client: &Client,
     kinds: impl Iterator<Item = Kind>,

@@ -1,4 +1,5 @@
-//! Serves `ExplainRoute`: converts the gRPC request to a mesh request, and the explanation to a reply.
+//! Serves the `ExplainRoute` RPC: converts the gRPC request into the mesh's own request type, and converts the
+//! resulting route explanation into a gRPC reply.
 
 use http::{HeaderName, HeaderValue, Method, Uri};
 use serde_json::json;

@@ -1,8 +1,9 @@
 //! Informer for the controllers: lists all objects in this server's replica, then delivers their changes in a single
 //! order.
 //!
-//! One watch covers all kinds, of which there may be a thousand. A view that has applied everything from this informer
-//! is therefore a consistent snapshot of the cluster at one revision.
+//! A single watch covers all kinds (there may be a thousand), so events of different kinds arrive in revision order. A
+//! view that has applied everything from this informer is therefore a consistent snapshot of the cluster at one
+//! revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -24,7 +25,7 @@ const MAX_BATCH_EVENTS: usize = 4096;
 const RELIST_DELAY: Duration = Duration::from_millis(100);
 
 pub enum InformerUpdate {
-    /// All objects of a kind, which replace the known ones.
+    /// The full list of the objects of a kind. It replaces the previously delivered objects of that kind.
     Listed(Kind, Vec<KeyValue>),
     Events(Vec<(Kind, Arc<Event>)>),
 }
@@ -116,8 +117,8 @@ impl Informer {
     }
 }
 
-/// Compares the view with a full list of a kind, and returns the deleted objects and the new or changed ones. A
-/// recreated object is in both, because it is a different object.
+/// Compares the view with a full list of a kind. Returns two collections: the deleted objects, and the new or changed
+/// objects. An object that was deleted and recreated under the same name appears in both collections.
 pub fn diff<'a>(
     view: &View,
     kind: &Kind,
@@ -247,7 +248,7 @@ mod tests {
             let namespace = if kind.is_namespaced() { "zz" } else { "" };
             let key = kind.key(namespace, "zz");
             assert_eq!(kind_of(&kinds, key.as_bytes()).as_ref(), Some(kind));
-            // No prefix may start with another, whose objects it would shadow.
+            // No kind's key prefix may start with another kind's prefix, or keys would be attributed to the wrong kind.
             let within = |prefix: &&String| prefix.starts_with(&kind.prefix(None));
             assert_eq!(kinds.keys().filter(within).count(), 1, "{key}");
         }

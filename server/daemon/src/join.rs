@@ -88,7 +88,7 @@ pub async fn join(
     Ok(identity)
 }
 
-/// Returns the members' API addresses, followed by the remaining configured ones.
+/// Returns the API addresses of the cluster members, followed by any configured addresses that are not among them.
 fn addresses(members: &[Server], configured: &[String]) -> Vec<String> {
     let mut all: Vec<String> = members
         .iter()

@@ -27,7 +27,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the keys of an unreachable issuer stay valid: one week, as in Istio.
 const MAX_OUTAGE: SignedDuration = SignedDuration::from_hours(7 * 24);
-/// Maximum number of issuers. Each needs a task and a Secret; an organization typically has a few.
+/// Maximum number of issuers. Each issuer needs a task and a Secret. An organization typically has only a few issuers.
 const MAX_ISSUERS: usize = 1024;
 /// Maximum size of a key set, which is embedded in the listeners of every workload that uses it. The largest providers'
 /// sets are 20 KB.
@@ -193,7 +193,8 @@ impl JwksFetcher {
             return Err("the response is not a JSON Web Key Set with a usable key".to_owned());
         }
         let mut all = found["keys"].as_array().cloned().unwrap_or_default();
-        // Sort the keys: some issuers shuffle them, which would change the listeners on every fetch.
+        // Sort the keys. Some issuers return them in random order, which would change the proxies' listener
+        // configuration on every fetch.
         all.sort_by_cached_key(Value::to_string);
         let set = json!({"keys": all}).to_string();
         if set.len() > MAX_JWKS_BYTES {

@@ -3,8 +3,9 @@
 //! [`run`] takes [`ServerOptions`], serves the API on one port and Raft on another, and runs the scheduler and the
 //! controllers while this server is the leader.
 //!
-//! Invariants: controllers write through the gRPC API like any other client. Every intent carries its precondition, and
-//! a key is not reconciled again until the view includes the writes of its last plan.
+//! Invariants: controllers write through the gRPC API like any other client. Every intent (a write that a controller
+//! has planned) carries its precondition. An object is not reconciled again until the controllers' view of the cluster
+//! includes the writes from its previous reconciliation.
 //!
 //! Controller logic is in `server/controllers`, object semantics are in `lib/model`, and replication is in
 //! `server/raft`.

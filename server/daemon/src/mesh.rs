@@ -23,7 +23,7 @@ use crate::stored::{self, object};
 
 /// Delay before relisting after the watch has ended, or while no leader confirms that this replica is up to date.
 const RELIST_DELAY: Duration = Duration::from_millis(100);
-/// Key of the user info extra that holds the name of the pod to which a service account token is bound.
+/// The key in a user's `extra` attributes whose value names the pod that the service account token is bound to.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 /// Storage key prefix of all RBAC roles and bindings.
 const RBAC_PREFIX: &[u8] = b"/registry/rbac.authorization.k8s.io/";
@@ -53,7 +53,8 @@ pub async fn run_informer(
     }
 }
 
-/// Lists, then watches. Returns the reason why it stopped.
+/// Lists the mesh's objects, then watches them until the watch ends or an error occurs. Returns the reason for
+/// stopping.
 async fn list_and_watch(
     replica: &Replica,
     api: &Weak<Api>,
@@ -61,7 +62,8 @@ async fn list_and_watch(
     conditions: &watch::Sender<u64>,
     is_relist: bool,
 ) -> String {
-    // A server that has just joined has no objects yet, and must not send an empty configuration to proxies.
+    // Catch up with the leader first. A server that has just joined has no objects yet, and must not send an empty
+    // configuration to proxies.
     if let Err(error) = replica.read_barrier().await {
         return error.to_string();
     }
@@ -126,7 +128,8 @@ async fn list_and_watch(
     "the replica has stopped".to_owned()
 }
 
-/// Decodes a stored object. An object that claims hosts is annotated with its create revision, which orders the claims.
+/// Decodes a stored object. An object that claims hostnames is annotated with its create revision, so that competing
+/// claims to a hostname can be ordered by age.
 fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
     let mut value = object(kv)?;
     if CLAIMING_KINDS.contains(&kind) {
@@ -136,7 +139,8 @@ fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
     Some(value)
 }
 
-/// Returns a function that identifies the client of a stream that [`admit`] has accepted.
+/// Returns a function that identifies the client of an xDS stream. The stream must already have been accepted by
+/// [`admit`].
 pub fn identify(api: &Arc<Api>) -> IdentifyFn {
     // Hold a weak reference: the API owns the xDS service, which owns this function.
     let api = Arc::downgrade(api);

@@ -23,13 +23,13 @@ use trireme_raft::Replica;
 use trireme_state::RangeRequest;
 
 const NAMESPACE: &str = "istio-system";
-/// Finalizer that protects the CA's Secret, without which no workload could authenticate another. It must be removed
-/// explicitly to delete the Secret.
+/// The finalizer that protects the CA's Secret. Without the CA, workloads could not authenticate each other, so the
+/// finalizer must be removed explicitly before the Secret can be deleted.
 const FINALIZER: &str = "mesh.trireme.io/authority";
 /// Cluster version from which all servers configure proxies with workload identities.
 const MIN_CLUSTER_VERSION: trireme_state::ClusterVersion = 2;
-/// Time after which every proxy has received a new CA certificate. A cluster younger than this has no proxies to wait
-/// for.
+/// Time to wait for a new CA certificate to reach every proxy. A cluster that was created more recently than this has
+/// no proxies to wait for.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(60);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -137,7 +137,7 @@ fn stored(replica: &Replica, kind: &Kind, name: &str) -> Option<Value> {
     crate::stored::object(replica.range(&range).ok()?.kvs.first()?)
 }
 
-/// Marks the CA as in use once it has propagated. Returns true if it is in use.
+/// Marks the CA as in use once its certificate has propagated to all proxies. Returns true if the CA is in use.
 async fn activate(client: &Client, secret: Value) -> Result<bool> {
     if meta::annotations(&secret).contains_key(CA_IN_USE_ANNOTATION) {
         return Ok(true);

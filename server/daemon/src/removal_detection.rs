@@ -1,4 +1,5 @@
-//! Detects that this server was removed from the cluster while it was offline, in which case no peer contacts it.
+//! Detects that this server was removed from the cluster while it was offline. The other servers no longer contact a
+//! removed server, so it has to ask them.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use crate::directory::Identity;
 
 /// Interval between membership queries while no peer contacts this server.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of consecutive responses that must confirm the removal. A single one may come from a server that is behind.
+/// Number of consecutive responses that must confirm the removal. A single response is not enough, because it may come
+/// from a server with an outdated member list.
 const REQUIRED_CONFIRMATIONS: u32 = 2;
 
 /// Completes when the other servers report that this one is not a member.
@@ -31,7 +33,8 @@ pub async fn wait_until_removed(
     }
 }
 
-/// Queries whether this server is a member. Returns `None` unless the responding server knows a leader.
+/// Asks the other servers whether this server is still a member. Returns `None` if no server with a known leader
+/// responds.
 async fn query_membership(
     identity: &Identity,
     replica: &Replica,

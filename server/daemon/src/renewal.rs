@@ -1,5 +1,5 @@
-//! Server side of node certificate renewal: issues a new certificate to a node that proves possession of its current
-//! one.
+//! Server side of node certificate renewal: issues a new certificate to a node that proves that it holds the private
+//! key of its current certificate.
 
 use std::time::SystemTime;
 

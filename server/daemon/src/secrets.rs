@@ -2,16 +2,17 @@
 //!
 //! The [`Keyring`] encrypts a Secret when it is proposed and decrypts it when it is read. The log, the store and
 //! snapshots therefore contain the same ciphertext on all servers, and all layers above the replica see plaintext. The
-//! encryption keys are stored with the Secrets, encrypted by the cluster's [root] key:
+//! encryption keys are kept in the same store as the Secrets, encrypted by the cluster's [root] key:
 //!
 //! ```text
 //! /sealing/current         the key that encrypts new writes
 //! /sealing/old/NUMBER      a previous key that Secrets or their history may still need
 //! ```
 //!
-//! Every transaction that writes a Secret is conditional on the revision of `/sealing/current`. Once that key is
-//! created or rotated, no server can write a Secret in plaintext or with the previous key, so one pass over all Secrets
-//! (`reencrypt`) is enough. An old key is deleted when no readable revision needs it.
+//! Every transaction that writes a Secret is conditional on the revision of `/sealing/current`. Once the current key is
+//! created or rotated, no server can write a Secret in plaintext or with the previous key. A single pass over all
+//! Secrets (`reencrypt`) is therefore enough to move them to the new key. An old key is deleted when no readable
+//! revision needs it.
 //!
 //! Releases before cluster version [`ENCRYPTION_CLUSTER_VERSION`] cannot read encrypted Secrets. Until the upgrade to
 //! that version is finalized, there is no key and Secrets are stored in plaintext.

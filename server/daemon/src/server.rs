@@ -38,10 +38,11 @@ use crate::secrets::{Keyring, root};
 use crate::token::TokenRestrictions;
 use crate::{authentication, conditions, control_loop, dual_stack_cidr, token};
 
-/// Default API port, as in Kubernetes. The Raft port is the next one.
+/// Default API port, as in Kubernetes. The default Raft port is this port plus one.
 pub const API_PORT: u16 = 6443;
 pub const PEER_PORT: u16 = 6444;
-/// Initial backoff between attempts to join, to become a member, or to perform a new leader's setup.
+/// Initial backoff for retrying any of these steps: joining the cluster, being added to the Raft group, and the setup
+/// that a new leader performs.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Interval between checks of whether the membership has been loaded from the log.
@@ -50,7 +51,8 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 /// Timeout for a new cluster to elect its first leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// gRPC methods that allow anonymous callers, because they authenticate requests themselves or are public.
+/// The gRPC methods that allow anonymous callers. Each of these methods either is public or authenticates its requests
+/// itself.
 const ANONYMOUS_METHODS: [&str; 3] = [
     "/trireme.v1.Cluster/Join",
     "/trireme.v1.Cluster/Renew",
@@ -91,7 +93,7 @@ pub struct ServerOptions {
     pub timing: Timing,
     /// How long a revision stays readable, for resuming watches and paginated lists.
     pub history: Duration,
-    /// Lifetime of issued certificates. They are renewed after two thirds of it.
+    /// Lifetime of issued certificates. A certificate is renewed after two thirds of its lifetime.
     pub certificate_lifetime: Duration,
     /// Schedule of automatic backups.
     pub backups: Option<Schedule>,
@@ -103,14 +105,16 @@ pub struct ServerOptions {
     pub version: String,
 }
 
-/// Inputs of the leader's mesh tasks: this server's mesh, and a signal that status conditions need to be recomputed.
+/// The inputs of the mesh tasks that run on the leader: this server's mesh state, and a channel that signals when
+/// status conditions need to be recomputed.
 #[derive(Clone)]
 struct MeshInputs {
     source: MeshSource,
     changes: tokio::sync::watch::Receiver<u64>,
 }
 
-/// Runs a server until `shutdown`. `ready` is notified once it serves requests as a member.
+/// Runs a server until `shutdown` is cancelled. `ready` is notified once the server is a cluster member and serves
+/// requests.
 pub async fn run(
     options: ServerOptions,
     ready: Arc<Notify>,
@@ -150,7 +154,7 @@ pub async fn run(
             peer = identity.peer_address,
             "moved"
         );
-        // Write the identity only after the certificates, which contain the new address.
+        // Save the identity only after the certificates have been reissued for the new address.
         directory.write_identity(&identity)?;
     }
     let credentials = Arc::new(credentials);
@@ -161,8 +165,9 @@ pub async fn run(
     let api_listener = bind(listen_all(port_of(&identity.api_address)?)).await?;
     let peer_listener = bind(listen_all(port_of(&identity.peer_address)?)).await?;
 
-    // Shutdown order: clients are served until the leader transfer is done. Peers are served until the last client has
-    // its response, which may depend on the leader.
+    // Shutdown order: the API keeps serving clients until leadership has been transferred. The Raft port keeps serving
+    // peers until the last client request has completed, because completing a request may require communication with
+    // the leader.
     let stop_peers = CancellationToken::new();
     let (replica, peer_server) = crate::replica::open(
         &credentials,
@@ -432,8 +437,8 @@ async fn become_member(
                 .initialize(BTreeMap::from([(identity.id, member)]))
                 .await?;
         }
-        // Record the membership only after this server has been the leader, because from then on its store can never be
-        // empty. If no leader is elected in time, the next start records it.
+        // Record on disk that this server is a member only after it has been the leader, because only then is its store
+        // guaranteed to be non-empty. If no leader is elected in time, the membership is recorded at the next start.
         if replica.wait_for_leader(LEADER_TIMEOUT).await.is_none() {
             return Ok(());
         }
@@ -449,7 +454,8 @@ async fn become_member(
             );
         }
     } else {
-        // A server whose address has changed may be the only member, so include its own new address.
+        // Also try this server's own new address. If this server is the only member and its address has changed, none
+        // of the stored addresses is reachable.
         let mesh_source = replica.status().members.into_values();
         let mut servers: Vec<String> = mesh_source.map(|member| member.api_address).collect();
         servers.extend(identity.others.iter().cloned());
@@ -489,7 +495,7 @@ async fn supervise_leader_tasks(
     shutdown: &CancellationToken,
 ) {
     let mut leadership = replica.leadership();
-    // Restart the tasks after a CA rotation, because the controllers publish the CA.
+    // Restart the leader's tasks after a CA rotation, so that the controllers publish the new CA certificate.
     let mut ca_rotations = credentials.ca_rotations();
     let mut leader_tasks: Option<((u64, u64), CancellationToken, JoinHandle<()>)> = None;
     loop {
@@ -649,8 +655,8 @@ async fn publish_initial_token(
     }
 }
 
-/// Waits until `kube-system` exists. A new cluster creates it after electing a leader, and callers write to it as soon
-/// as the server reports readiness.
+/// Waits until the `kube-system` namespace exists. A new cluster creates this namespace after electing a leader, and
+/// clients write to the namespace as soon as the server reports that it is ready.
 async fn wait_for_bootstrap(replica: &Replica, stopped: &CancellationToken) -> Result<()> {
     let key = trireme_model::kinds::NAMESPACE.key("", token::NAMESPACE);
     let request = RangeRequest {

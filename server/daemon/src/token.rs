@@ -15,7 +15,7 @@ use trireme_state::RangeRequest;
 
 pub const SECRET_TYPE: &str = "trireme.io/join-token";
 pub const NAMESPACE: &str = "kube-system";
-/// Name of the Secret of the token that the first server creates.
+/// Name of the Secret that holds the initial join token, which the first server creates.
 pub const FIRST_NAME: &str = "join-token";
 /// Length of a token's secret: 192 bits, which cannot be guessed.
 const SECRET_BYTES: usize = 24;
@@ -42,7 +42,8 @@ pub fn generate(ca_sha256: [u8; 32]) -> JoinToken {
 /// Restrictions of a token: the roles that it admits, and its expiry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenRestrictions {
-    /// True if only nodes may join. A joining server would receive the CA keys.
+    /// True if the token admits only nodes and no servers. The distinction matters because a joining server receives
+    /// the CA keys.
     pub nodes_only: bool,
     /// Expiry time; `None` if the token is valid until it is revoked.
     pub expires_at: Option<Timestamp>,
@@ -141,7 +142,7 @@ pub fn find_restrictions(
     }))
 }
 
-/// Compares in constant time, which only depends on the lengths.
+/// Compares two byte strings in constant time: the running time depends on their lengths, but not on their contents.
 fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len()
         && left

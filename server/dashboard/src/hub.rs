@@ -1,5 +1,5 @@
-//! Telemetry hub: matches users' queries with proxies' reports. It tracks what this server requests from its proxies
-//! and stores what they report.
+//! Telemetry hub: connects dashboard users' queries with the reports from mesh proxies. The hub tracks which telemetry
+//! this server requests from its proxies, and stores what the proxies report.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -15,8 +15,8 @@ use crate::tap::Taps;
 use crate::traces::Store;
 use crate::traffic::Window;
 
-/// How long a query stays active, in seconds. This is several times longer than a poll in which one server times out,
-/// so a query does not expire between polls.
+/// How long a query stays active, in seconds. This is several times longer than a slow poll, in which one server times
+/// out, so a query does not expire between two polls of a client.
 pub const QUERY_TTL_SECONDS: u64 = 10;
 
 /// The authenticated identity of a proxy.
@@ -63,8 +63,9 @@ impl Hub {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs `change` with the state and the current time in seconds. It may start queries or expire them, but not both,
-    /// because subscription changes are detected by comparing the number of active queries.
+    /// Calls `change` with the state and the current time in seconds. `change` may either start queries or expire
+    /// queries, but not both: a subscription change is detected by comparing the number of active queries before and
+    /// after the call.
     fn with<T>(&self, change: impl FnOnce(&mut State, u64) -> T) -> T {
         let mut state = self.lock();
         let before = state.active_queries();
@@ -84,7 +85,7 @@ impl Hub {
         })
     }
 
-    /// Waits for a query, then expires queries every second until none is active.
+    /// Waits until a query starts, then removes expired queries every second until no query is active.
     pub async fn expire_queries(&self) {
         self.queried.notified().await;
         let expire = |state: &mut State, now_s| {

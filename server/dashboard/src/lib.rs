@@ -1,14 +1,17 @@
-//! The dashboard: a web page (`page/`) that calls the Kubernetes API as its user, and query endpoints for what that API
-//! lacks: mesh traffic, individual requests, traces, server health and scheduling explanations.
+//! The dashboard: a web page (`page/`) that calls the Kubernetes API with its user's credentials, and query endpoints
+//! for data that the Kubernetes API lacks: mesh traffic, individual requests, traces, server health and scheduling
+//! explanations.
 //!
-//! It receives reports from the proxies that are connected to this server, and queries from authenticated users. It
-//! sends telemetry subscriptions to those proxies, and JSON to the users. The queried server fetches the other servers'
-//! partial results, and lists those that did not respond.
+//! The backend receives reports from the proxies that are connected to this server, and queries from authenticated
+//! users. It sends telemetry subscriptions to those proxies, and JSON to the users. The server that receives a query
+//! fetches the other servers' partial results, and lists the servers that did not respond.
 //!
 //! Invariants:
-//! - A query stays active for a few seconds, so clients poll. Permissions are therefore rechecked, and any server can
-//!   respond. While no query is active, no timer runs and proxies collect nothing for the dashboard.
-//! - A proxy's reports are attributed to the namespace of its token, whatever they claim.
+//! - A query stays active for only a few seconds, so clients must poll. Permissions are rechecked on every poll, and
+//!   any server can respond to a poll. While no query is active, no timer runs and proxies collect nothing for the
+//!   dashboard.
+//! - A proxy's reports are attributed to the namespace of its token, regardless of the namespace that the reports
+//!   claim.
 //! - All state is bounded and in memory.
 //!
 //! There is deliberately no history (use Prometheus and a trace collector), no sessions or cookies, and no separate
@@ -44,7 +47,8 @@ pub use traffic::{Row, Traffic};
 pub struct Dashboard {
     hub: Arc<hub::Hub>,
     servers: servers::Servers,
-    /// Allows one scheduling explanation at a time, because each reads all pods and nodes.
+    /// Limits the server to computing one scheduling explanation at a time, because each explanation reads all pods and
+    /// nodes.
     explaining: Semaphore,
     shutdown: CancellationToken,
 }

@@ -1,7 +1,8 @@
 //! The dashboard's query endpoints and their authorization.
 //!
 //! Traffic metrics require permission to list a namespace's pods. Individual requests and spans require permission to
-//! read pod logs, to which a proxy writes the same data. Server health requires permission to read `/metrics`.
+//! read pod logs, because a proxy writes the same data to its log. Server health requires permission to read
+//! `/metrics`.
 
 use std::collections::BTreeMap;
 
@@ -212,7 +213,7 @@ pub async fn handle(
         }
         "trace" => {
             query.allow_only(&["id"])?;
-            // B3 trace IDs may have only 16 digits.
+            // Pad the ID to 32 digits, because B3 trace IDs may have only 16.
             query.set(
                 "id",
                 format!("{:0>32}", query.text("id").to_ascii_lowercase()),

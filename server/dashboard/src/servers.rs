@@ -54,12 +54,12 @@ impl Servers {
         Ok(client)
     }
 
-    /// Closes all connections, which would otherwise keep sending pings.
+    /// Closes all connections to other servers. Idle connections would otherwise keep sending keepalive pings.
     pub fn close_connections(&self) {
         self.clients().clear();
     }
 
-    /// Returns a client of this server, with a server's permissions.
+    /// Returns a client for this server's own API. The client authenticates with the server's credentials.
     pub fn local_client(&self) -> Result<Client, Status> {
         let local = self.replica.member(self.replica.status().id);
         let local = local

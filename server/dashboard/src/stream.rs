@@ -19,14 +19,15 @@ use trireme_xds::report::{PATH, Party, Report, ReportSubscription, SERVICE, trun
 
 use crate::hub::{Hub, ProxyIdentity};
 
-/// Maximum number of streams, the same as for xDS.
+/// Maximum number of concurrent telemetry streams. xDS streams have the same limit.
 const MAX_STREAMS: usize = 4096;
 /// Maximum message size. The largest valid report is about 300 KB.
 const MAX_REPORT_BYTES: usize = 1 << 20;
 /// Timeout for the first message, in which a proxy identifies itself.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum age of a stream, because its token is only checked once. It is slightly longer than the maximum age of an
-/// xDS stream, because a proxy closes both streams together.
+/// Maximum age of a telemetry stream. The limit exists because the proxy's token is only checked when the stream opens.
+/// It is slightly longer than the maximum age of an xDS stream, because a proxy closes its telemetry stream together
+/// with its xDS stream.
 const MAX_AGE: Duration = Duration::from_secs(75 * 60);
 /// Minimum interval between reports, so that no proxy can keep a server busy.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -102,7 +103,7 @@ struct ReportStream {
 }
 
 impl ReportStream {
-    /// Processes reports until the proxy's subscription changes, and returns the new one.
+    /// Processes reports until the proxy's subscription changes, and returns the new subscription.
     async fn next(mut self) -> Result<Option<(ReportSubscription, ReportStream)>, Status> {
         let subscription = loop {
             tokio::select! {

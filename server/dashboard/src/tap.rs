@@ -1,4 +1,5 @@
-//! Request taps: buffers individual requests for a client until its next poll.
+//! Request taps. A tap captures individual mesh requests that match a filter, and buffers them until the dashboard
+//! client polls again.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -9,10 +10,10 @@ use trireme_xds::report::{Call, Filter};
 
 use crate::hub::{ProxyIdentity, QUERY_TTL_SECONDS};
 
-/// Maximum number of taps. Each adds a check to every request of its proxies.
+/// Maximum number of taps. Each tap adds a filter check to every request that passes through the tapped proxies.
 const MAX_TAPS: usize = 64;
-/// Maximum number of taps per user, so that one user cannot take them all. Changing a filter leaves the old tap open
-/// for a few seconds.
+/// Maximum number of taps per user, so that one user cannot use up [`MAX_TAPS`]. A user needs several taps, because
+/// changing a filter opens a new tap while the old tap stays open for a few seconds.
 const MAX_TAPS_PER_USER: usize = 16;
 /// Maximum number of requests buffered per tap between polls: a few screens of output, about 300 KB.
 const MAX_BUFFERED_CALLS: usize = 500;
@@ -64,9 +65,9 @@ impl Tapped {
 
 #[derive(Default)]
 pub struct Taps {
-    /// The open taps, each with its expiry second and its buffer.
+    /// The open taps, each with its expiry time in seconds and its buffered requests.
     open: BTreeMap<Tap, (u64, Tapped)>,
-    /// The connected proxies. Disconnected ones are removed when the next one connects.
+    /// The connected proxies. Entries of disconnected proxies are removed whenever another proxy connects.
     members: Vec<Weak<ProxyIdentity>>,
 }
 

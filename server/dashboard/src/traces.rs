@@ -1,5 +1,5 @@
-//! In-memory store of the newest spans from this server's proxies. A trace is spread over the servers whose proxies it
-//! passed through.
+//! In-memory store of the newest spans from this server's proxies. Each proxy reports to the server that it is
+//! connected to, so the spans of one trace may be spread over several servers.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use prost::Message as _;
 use trireme_xds::report::{Call, Filter};
 
-/// Capacity of the store: about 25,000 spans. When it is full, the largest namespace loses its oldest span.
+/// Capacity of the store: about 25,000 spans. When the store is full, it evicts the oldest span of the namespace that
+/// uses the most space.
 const MAX_BYTES: usize = 16 << 20;
 /// Maximum number of traces in a response, enough to fill one or two screens.
 pub const MAX_TRACES: usize = 50;

@@ -1,4 +1,5 @@
-//! Live traffic metrics: each server's sliding window of the last seconds, and their aggregation across servers.
+//! Live traffic metrics: each server keeps a sliding window of the last few seconds of traffic, and a query aggregates
+//! the windows of all servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +12,13 @@ use crate::hub::QUERY_TTL_SECONDS;
 /// Window over which rates are averaged, in seconds. It is long enough for stable rates at a few requests per second,
 /// and short enough to show a change quickly.
 const WINDOW_SECONDS: u64 = 15;
-/// Seconds from a subscription until the first full second for which all proxies report.
+/// Number of seconds after a subscription starts until all proxies are reporting complete one-second intervals.
 const WARMUP_SECONDS: u64 = 2;
-/// An ejected host is reported every second. After this many seconds without a report, it counts as restored.
+/// Proxies report each host that outlier detection has ejected once per second. After this many seconds without such a
+/// report, the host counts as restored.
 const EJECTION_TTL_SECONDS: u64 = 3;
-/// Maximum number of flows, and of ejected hosts. At about 10 KB per flow, this is 40 MB while a large mesh is
-/// observed.
+/// Maximum number of tracked flows. The same limit applies to ejected hosts. At about 10 KB per flow, the flows use up
+/// to 40 MB while a large mesh is observed.
 const MAX_TRACKED_FLOWS: usize = 4096;
 /// Maximum number of namespaces that are observed individually.
 const MAX_SUBSCRIPTIONS: usize = 256;
@@ -84,8 +86,8 @@ impl Window {
         });
     }
 
-    /// Subscribes to a namespace or renews the subscription, and returns what its proxies have reported for full
-    /// seconds.
+    /// Subscribes to a namespace or renews the subscription. Returns the traffic that the namespace's proxies have
+    /// reported, counting only completed one-second intervals.
     pub fn observe(&mut self, namespace: &str, now_s: u64) -> Result<PartialTraffic, Status> {
         if self.subscriptions.len() >= MAX_SUBSCRIPTIONS
             && !self.subscriptions.contains_key(namespace)
@@ -145,11 +147,12 @@ pub struct Row {
     pub counts: Counts,
 }
 
-/// The mesh's traffic. A request that both of its proxies reported is counted once, from the client's side.
+/// The mesh's traffic. A request that was reported by both the client's proxy and the server's proxy is counted once,
+/// using the client's report.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
-    /// Number of seconds that all servers have measured; initially 0.
+    /// Length in seconds of the period for which all servers have data; initially 0.
     pub seconds: u64,
     pub rows: Vec<Row>,
     pub ejected: BTreeSet<Ejected>,
@@ -157,8 +160,8 @@ pub struct Traffic {
     pub full: bool,
 }
 
-/// Returns the source and destination of a flow, as far as both of its proxies know them. The server side does not know
-/// the source of a plain TCP connection.
+/// Returns the source and destination of a flow, limited to what both the client's proxy and the server's proxy know.
+/// The source of a TCP flow is omitted, because the server's proxy does not know the source of a plain TCP connection.
 fn ends(way: &FlowKey) -> (Option<Party>, Party) {
     (
         (!way.tcp).then(|| way.source.clone()),
@@ -195,7 +198,8 @@ impl Traffic {
         let plaintext = ends_of(|way| way.inbound && !way.mutual);
         for (mut way, row) in rows {
             let ends = ends(&way);
-            // A plaintext TCP connection could come from any client, so it is not deduplicated.
+            // Skip an inbound flow that the client's proxy has also reported. Keep inbound plaintext TCP flows, because
+            // they could come from any client.
             if way.inbound && sent.contains(&ends) && (way.mutual || !way.tcp) {
                 continue;
             }
@@ -215,7 +219,8 @@ mod tests {
     use super::*;
     use crate::hub::tests::member;
 
-    /// Returns ten requests from shop to bank that take 10 to 100 ms; the slowest one fails.
+    /// Returns a flow of ten requests from `shop` to `bank`. The requests take 10 to 100 ms, and the slowest request
+    /// fails.
     fn flow(inbound: bool) -> Flow {
         let mut counts = Counts::default();
         for number in 1..=10 {

@@ -18,15 +18,15 @@ pub struct Configuration {
     pub schemas: Vec<Schema>,
 }
 
-/// A request's classification, as reported to the client. It uses UIDs, because names could reveal information that the
-/// client may not read.
+/// A request's FlowSchema and priority level, as reported to the client. Both are identified by UID, because their
+/// names could reveal information that the client is not authorized to read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Classification {
     pub schema_uid: String,
     pub level_uid: String,
 }
 
-/// Handle for a queued or executing request. Each must be returned exactly once, through [`Dispatcher::finish`].
+/// A handle for a queued or executing request. Each ticket must be passed to [`Dispatcher::finish`] exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket(usize);
 
@@ -174,7 +174,8 @@ impl Dispatcher {
         match levels.position(|level| !level.active && level.is_idle()) {
             Some(index) => {
                 self.levels[index] = Level::new(spec);
-                // The old level's flows must not be mistaken for flows of the new one.
+                // The flows of the removed level still refer to this slot. Clear their names, so that they are not
+                // mistaken for flows of the new level.
                 let old = self.flows.iter_mut().filter(|flow| flow.level == index);
                 old.for_each(|flow| flow.schema.name.clear());
             }
@@ -228,7 +229,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the number of seats available for borrowing. It is negative while lenders are reclaiming their seats.
+    /// Returns the number of seats available for borrowing. The number is negative while priority levels that lent out
+    /// seats are reclaiming them.
     fn unclaimed(&self) -> i64 {
         let levels = self.levels.iter();
         levels
@@ -236,7 +238,8 @@ impl Dispatcher {
             .sum()
     }
 
-    /// Advances the clock monotonically, because timestamps come from several threads.
+    /// Advances the clock, but never moves it backwards. Timestamps come from several threads, so they may arrive out
+    /// of order.
     fn advance(&mut self, now_us: u64) {
         self.now_us = self.now_us.max(now_us);
     }
@@ -260,7 +263,7 @@ impl Dispatcher {
         let classification = flow.classification.clone();
         let number = match level.spec.response {
             LimitResponse::Queue { .. } => flow_hash(&flow.schema.name, flow.schema.flow(request)),
-            // These levels have a single queue.
+            // `Exempt` and `Reject` levels have only one queue.
             LimitResponse::Exempt | LimitResponse::Reject => 0,
         };
         let width = width.clamp(1, level.max_width());
@@ -320,8 +323,8 @@ impl Dispatcher {
         self.slots[ticket.0].state == State::Running
     }
 
-    /// Removes a request that timed out in its queue. Returns its `Retry-After` seconds and the requests that can now
-    /// start, or `None` if it has just started itself.
+    /// Removes a request that timed out in its queue. Returns its `Retry-After` value in seconds and the other requests
+    /// that can now start. Returns `None` if the request has already started executing.
     pub fn time_out(&mut self, ticket: Ticket, now_us: u64) -> Option<(u32, Vec<Ticket>)> {
         if self.is_executing(ticket) {
             return None;

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 use crate::shuffle_sharding::{MAX_HAND_SIZE, deal};
 
-/// Maximum number of queues allocated per level. With a hand size of six, about two in a million flows then share a
-/// hand. More queues would cost memory and time without improving isolation.
+/// Maximum number of queues allocated per priority level. With this many queues and a shuffle sharding hand size of
+/// six, only about two in a million flows share a hand. More queues would cost memory and time without improving
+/// isolation.
 const MAX_QUEUES: usize = 4096;
-/// Upper limit on the seats of one request, as in Kubernetes. A level may impose a lower one.
+/// Upper limit on the seats of one request, as in Kubernetes. A priority level may impose a lower limit.
 const MAX_WIDTH: u64 = 10;
 /// Minimum duration charged for a request, in microseconds. If fast requests were free, a flow that sends many of them
 /// would always be served first.
@@ -54,9 +55,10 @@ struct Queue {
     waiting_seats: u64,
     /// Seats occupied by this queue's executing requests.
     seats: u64,
-    /// Sum over the executing requests of seats multiplied by start time.
+    /// The sum of `seats * start time` over the executing requests.
     weighted_start_us: u64,
-    /// Seat-microseconds used by finished requests, plus the catch-up charged when the queue became active again.
+    /// Seat-microseconds used by finished requests, plus the amount that was added to bring the queue up to the level's
+    /// virtual time when the queue became active again.
     finished_work: u64,
     /// The level's dispatch count when this queue was last served.
     last_dispatch: u64,
@@ -81,8 +83,8 @@ pub(crate) struct Level {
     pub waiting: usize,
     pub running: usize,
     queues: Vec<Queue>,
-    /// The level's virtual time: the usage of the most recently served queue. A queue that becomes active starts from
-    /// at least this value, so that an idle flow cannot save up credit for a burst.
+    /// The level's virtual time: the usage of the most recently served queue. When an idle queue becomes active, its
+    /// usage is raised to at least this value, so that an idle flow cannot save up credit for a burst.
     virtual_time: u64,
     dispatch_count: u64,
     pub retry_after: RetryAfter,
@@ -108,7 +110,7 @@ impl Level {
         level
     }
 
-    /// Applies a new spec. Queued requests stay in their queues, even in queues beyond a reduced queue count.
+    /// Applies a new spec. Queued requests stay in their queues, even if the new spec has fewer queues.
     pub fn configure(&mut self, spec: LevelSpec) {
         self.spec = spec;
         self.active = true;
@@ -168,8 +170,9 @@ impl Level {
         seats.max(self.lower)
     }
 
-    /// Returns true if a request can start. One free seat is enough regardless of its width. Otherwise a wide request
-    /// would starve behind narrow ones, or block them while a seat is idle.
+    /// Returns true if a request can start. One free seat is enough, no matter how many seats the request needs.
+    /// Otherwise, a request that needs many seats would either starve behind smaller requests, or block them while a
+    /// seat is idle.
     pub fn has_free_seat(&self, unclaimed: i64) -> bool {
         match self.spec.response {
             LimitResponse::Exempt => true,
@@ -188,8 +191,8 @@ impl Level {
         }
     }
 
-    /// Returns the maximum seats per request, so that a full hand of wide requests fits in the level. The formula is
-    /// that of Kubernetes.
+    /// Returns the maximum number of seats per request. The limit ensures that the level can run one maximum-size
+    /// request from each queue in a flow's hand at the same time. Kubernetes uses the same formula.
     pub fn max_width(&self) -> u64 {
         match self.spec.response {
             LimitResponse::Exempt | LimitResponse::Reject => MAX_WIDTH,
@@ -201,7 +204,8 @@ impl Level {
         }
     }
 
-    /// Returns the best queue in a flow's hand: the one with the fewest queued seats, and then the lowest usage.
+    /// Chooses a queue from the flow's hand (the queues that shuffle sharding assigns to the flow). The queue with the
+    /// fewest queued seats wins, and ties are broken by lowest usage.
     pub fn choose_queue(&mut self, flow: u64, now_us: u64) -> usize {
         let hand_size = match self.spec.response {
             LimitResponse::Queue { hand, .. } => hand,
@@ -278,8 +282,8 @@ impl Level {
     }
 }
 
-/// Adaptive `Retry-After` for rejected requests. Like TCP congestion control, it doubles while many are rejected and
-/// decreases gradually when few are.
+/// The adaptive `Retry-After` value for rejected requests. Like backoff in TCP congestion control, the value doubles
+/// while many requests are rejected, and decreases gradually when few requests are rejected.
 #[derive(Debug)]
 pub(crate) struct RetryAfter {
     seconds: u32,
@@ -302,7 +306,7 @@ impl RetryAfter {
     pub fn record_rejection(&mut self, now_us: u64) -> u32 {
         let elapsed = now_us - self.since_us;
         if elapsed >= u64::from(self.seconds) * 1_000_000 {
-            // Ignore the count if its interval ended long ago.
+            // Ignore the rejection count if the interval in which it was collected ended long ago.
             let recent = elapsed < 2 * u64::from(self.seconds) * 1_000_000;
             let count = if recent { self.count } else { 0 };
             if count >= 3 * self.seconds {

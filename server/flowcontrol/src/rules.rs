@@ -43,7 +43,8 @@ pub struct Schema {
     pub uid: String,
     /// The name of the schema's priority level.
     pub level: String,
-    /// The matching schema with the lowest precedence wins. Ties are broken by name.
+    /// If several FlowSchemas match a request, the schema with the lowest precedence value wins. Ties are broken by
+    /// name.
     pub precedence: i64,
     pub distinguisher: Distinguisher,
     pub rules: Vec<Rule>,

@@ -16,7 +16,8 @@ pub(crate) fn flow_hash(schema: &str, flow: &str) -> u64 {
     number ^ (number >> 31)
 }
 
-/// Deals distinct queue indexes from `0..deck` into `hand`, determined by the flow hash. Returns how many were dealt.
+/// Fills `hand` with distinct queue indexes from `0..deck`, chosen by the flow hash `number`. Returns the number of
+/// indexes written.
 pub(crate) fn deal(
     mut number: u64,
     deck: usize,
@@ -26,7 +27,8 @@ pub(crate) fn deal(
     let hand_size = hand_size.min(deck).min(MAX_HAND_SIZE);
     for count in 0..hand_size {
         let remaining = (deck - count) as u64;
-        // Pick among the remaining cards, and skip over those already dealt, which are kept sorted.
+        // Choose a position among the remaining queue indexes (cards). Convert the position to a queue index by
+        // skipping the indexes that are already in `hand`, which is kept sorted.
         let mut card = (number % remaining) as usize;
         number /= remaining;
         let mut position = 0;
@@ -55,7 +57,7 @@ mod tests {
             assert!(hand.is_sorted_by(|one, other| one < other), "{hand:?}");
             hand.iter().for_each(|card| seen[*card] += 1);
         }
-        // Each card is expected 250 times.
+        // On average, each queue index should be dealt 250 times.
         assert!(
             seen.iter().all(|count| (150..350).contains(count)),
             "{seen:?}"

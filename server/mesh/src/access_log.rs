@@ -170,7 +170,8 @@ fn all(mut filters: Vec<accesslog::AccessLogFilter>) -> accesslog::AccessLogFilt
 }
 
 pub fn status(op: Op, code: u32) -> accesslog::AccessLogFilter {
-    // Envoy requires a runtime key. This one is never set.
+    // Envoy requires a runtime key here. No runtime value is ever set for this key, so the default value always
+    // applies.
     let value = Some(core::RuntimeUInt32 {
         default_value: code,
         runtime_key: "unset".to_owned(),

@@ -1,7 +1,7 @@
-//! Retries for an application that its own sidecar cannot reach because it is shutting down or has crashed. The sidecar
-//! still accepts connections, so clients see no connect failure. The sidecar therefore marks its local reply with a
-//! header, and clients that retry on `connect-failure` also retry on that header. This is as safe as retrying a connect
-//! failure, because the application never received the request.
+//! Retries for requests to an application that is shutting down or has crashed, so that its own sidecar cannot reach
+//! it. The sidecar still accepts connections, so clients see no connect failure. The sidecar therefore adds a marker
+//! header to the error response that it generates, and clients that retry on `connect-failure` also retry on that
+//! header. This is as safe as retrying a connect failure, because the application never received the request.
 
 use crate::proto::{accesslog, core, hcm, route};
 
@@ -39,7 +39,7 @@ pub fn local_reply_config() -> hcm::LocalReplyConfig {
     }
 }
 
-/// Extends a policy that retries on `connect-failure` to also retry marked responses.
+/// Extends a policy that retries on `connect-failure` so that it also retries responses that carry the marker header.
 pub fn add_retry_condition(policy: &mut route::RetryPolicy) {
     use route::header_matcher::HeaderMatchSpecifier;
     let mut conditions = policy.retry_on.split(',').map(str::trim);

@@ -27,8 +27,8 @@ struct Group {
     endpoints: Vec<pb::LbEndpoint>,
 }
 
-/// Returns the effective locality load balancing setting: the DestinationRule's, or else the mesh-wide one. Returns
-/// `None` if it is disabled.
+/// Returns the effective locality load balancing setting: the setting in the DestinationRule if there is one, otherwise
+/// the mesh-wide setting. Returns `None` if locality load balancing is disabled.
 pub fn locality_setting(mesh: &MeshConfig, policy: &TrafficPolicy) -> Option<LocalityLbSetting> {
     let load_balancer = policy.load_balancer.as_ref();
     let setting = load_balancer
@@ -209,8 +209,9 @@ fn failover_priority(endpoint: &Endpoint, setting: &LocalityLbSetting, client: C
     }
 }
 
-/// Returns true if the endpoint matches a `failoverPriority` entry: it has the specified label value or, if the entry
-/// has none, the same value as the client.
+/// Returns true if the endpoint matches a `failoverPriority` entry. For an entry `label=value`, the endpoint's label
+/// must have that value. For an entry without a value, the endpoint's label must have the same value as the client's
+/// label.
 fn matches_priority_label(entry: &str, endpoint: &Endpoint, client: Client<'_>) -> bool {
     let (name, expected) = match entry.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),

@@ -1,8 +1,8 @@
-//! JWT authentication: generates one `jwt_authn` filter from a workload's RequestAuthentications and the origins of a
-//! legacy Policy.
+//! JWT authentication: generates one `jwt_authn` filter from a workload's RequestAuthentications and from the `origins`
+//! of an Istio 1.4 authentication Policy.
 //!
-//! An invalid token is rejected. A token is required only if a Policy requires one, and then issuers from both resource
-//! kinds are accepted.
+//! A request with an invalid token is rejected. A request without a token is rejected only if a Policy requires a
+//! token. In that case, tokens from the issuers of both resource kinds are accepted.
 
 pub mod origins;
 

@@ -130,8 +130,9 @@ pub fn http_filters(view: &View, workload: &Workload, port: u32) -> Vec<hcm::Htt
 #[derive(Clone, Copy, Default)]
 pub struct TcpPort {
     pub port: u32,
-    /// True if the port also serves HTTP through protocol detection. A client that evades detection, by being slow or
-    /// malformed, must not bypass HTTP-only policies.
+    /// True if the port also serves HTTP through protocol detection. A client can evade detection by sending data
+    /// slowly or sending a malformed request. Such a client reaches the TCP filter chain, and must not bypass HTTP-only
+    /// policies there.
     pub detects_http: bool,
 }
 
@@ -225,7 +226,8 @@ pub fn rbac_policies(view: &View, policy: &AuthorizationPolicy, http: bool) -> P
     translated.collect()
 }
 
-/// Extracts the source object and rule index from any string that contains an Envoy RBAC policy name.
+/// Finds an Envoy RBAC policy name in `text`. Returns the object from which that policy was generated, and the index of
+/// the rule in that object.
 pub fn origin(text: &str) -> Option<(String, &str)> {
     let (_, rest) = text.split_once("ns[")?;
     let parts: Vec<&str> = rest.split(['[', ']']).collect();
@@ -249,8 +251,8 @@ fn providers<'a>(view: &'a View, workload: &Workload) -> BTreeSet<&'a str> {
     custom_policies.into_iter().map(provider).collect()
 }
 
-/// Builds shadow rules that mark the traffic to check with an `ext_authz` provider. If the provider is unavailable, the
-/// rules deny that traffic instead.
+/// Builds shadow RBAC rules that select the traffic that an `ext_authz` provider must check. If the provider is
+/// unavailable, the rules deny that traffic instead.
 fn provider_rules(
     view: &View,
     workload: &Workload,

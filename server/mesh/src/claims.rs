@@ -33,7 +33,8 @@ pub fn metadata_matcher(
     }
 }
 
-/// Builds a matcher for a claim that is a matching string or a list that contains one.
+/// Builds a matcher for a JWT claim. The claim must be either a string that matches `expected`, or a list that contains
+/// such a string.
 pub fn claim(path: &[&str], expected: matcher::StringMatcher) -> matcher::MetadataMatcher {
     let text = value(MatchPattern::StringMatch(expected));
     let element = matcher::list_matcher::MatchPattern::OneOf(Box::new(text.clone()));

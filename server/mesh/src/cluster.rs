@@ -155,7 +155,8 @@ impl ClusterBuilder {
     }
 }
 
-/// Returns the metadata reference to a service's ServiceEntry. As in Istio, Kubernetes Services get no reference.
+/// Returns the xDS metadata value that identifies the ServiceEntry that defines a service. Returns `None` for a
+/// Kubernetes Service, as in Istio.
 pub(crate) fn service_reference(service: &Service) -> Option<String> {
     (service.origin == Origin::ServiceEntry).then(|| {
         reference(

@@ -48,7 +48,8 @@ impl Concern {
         Concern::Rejected,
     ];
 
-    /// Returns the condition type, and the condition status while a finding exists.
+    /// Returns the condition type for this category, and the status (`True` or `False`) that the condition has while
+    /// there is a finding.
     pub fn condition(self) -> (&'static str, &'static str) {
         match self {
             Concern::Unresolved => ("ResolvedRefs", "False"),

@@ -51,8 +51,8 @@ pub fn endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
 
 fn slice_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
     let mut found = Vec::new();
-    // A pod is one endpoint, at its address in the primary IP family. Clients of a headless Service may use either
-    // family.
+    // A dual-stack pod counts as one endpoint, with its address in the Service's primary IP family. A headless Service
+    // includes both families, because its clients may connect to either address.
     let count = if service.is_headless() {
         service.families.len()
     } else {
@@ -73,8 +73,8 @@ fn slice_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint>
             }
             let pod = endpoint.pod.as_ref().and_then(|key| view.pods.get(key));
             if endpoint.pod.is_some() && pod.is_none() && view.issues_identities() {
-                // The pod is deleted but its EndpointSlice is stale. Skip it: without its identity, clients would
-                // connect in plaintext.
+                // The pod has been deleted, but the EndpointSlice still lists it. Skip the endpoint: the pod's identity
+                // is no longer known, so clients would connect in plaintext.
                 continue;
             }
             let on_node = || view.localities.get(&endpoint.node).cloned();

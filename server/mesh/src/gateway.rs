@@ -1,5 +1,5 @@
-//! Generates gateway listeners and routes from the Istio Gateways that select a router and their VirtualServices, from
-//! Ingresses on the built-in ingress gateway, and from Gateway API listeners.
+//! Generates gateway listeners and routes from three sources: the Istio Gateways that select a gateway workload,
+//! together with their VirtualServices; Ingresses, on the built-in ingress gateway; and Gateway API listeners.
 
 pub mod api;
 pub mod ingress;
@@ -39,12 +39,13 @@ pub use tls::{downstream, secret_name};
 pub struct Server {
     /// The Gateway that defines the server or, for an Ingress server, the first Ingress that needs it.
     pub source: Source,
-    /// The bind address on the workload. `port` is the workload's port.
+    /// The address that the server binds to on the gateway workload. The `port` field is the port on the workload,
+    /// which may differ from the Service port.
     pub bind: String,
     pub port: u32,
     /// `namespace/name` of the Gateway.
     pub gateway: String,
-    /// Metadata reference to the source object, if the server comes from exactly one.
+    /// The xDS metadata reference to the source object. It is set only if the server comes from exactly one object.
     pub reference: Option<String>,
     /// The namespace pattern and hostname of each `hosts` entry.
     pub hosts: Vec<(String, String)>,
@@ -90,8 +91,9 @@ impl Server {
             || (self.protocol == Protocol::Https && terminates_tls(&self.server))
     }
 
-    /// Returns true if the server itself affects traffic for the host. A wildcard host on a plain HTTP or TLS
-    /// passthrough server only determines which routes may attach.
+    /// Returns true if the server affects traffic for the host even without any attached route. This is not the case
+    /// for a wildcard host on a plain HTTP or TLS passthrough server, where the wildcard only determines which routes
+    /// may attach.
     pub fn occupies(&self, host: &str) -> bool {
         !host::is_wildcard(host)
             || match self.traffic() {
@@ -173,7 +175,8 @@ pub fn workload_ports(view: &View, workload: &Workload, number: u32) -> Vec<u32>
     targets
 }
 
-/// Returns all servers of a workload. If two servers cannot share a port, the older one is kept.
+/// Returns all Gateway servers of a workload. If two servers conflict on a port, the server from the older object is
+/// kept.
 pub fn servers(view: &View, workload: &Workload) -> Servers {
     let owners = ownership::enforced(view, workload);
     let add = |servers: &mut Servers, all: Vec<Server>| {
@@ -226,7 +229,8 @@ pub fn istio_servers(view: &View, workload: &Workload) -> Vec<Server> {
 }
 
 fn add_if_compatible(view: &View, on_port: &mut Vec<Server>, one: Server) {
-    // A passthrough wildcard claims no host, so it must not displace another namespace's server.
+    // A wildcard host on a TLS passthrough server does not claim ownership of any host, so such a server must not
+    // displace another namespace's server.
     let is_independent = |other: &Server| {
         view.ownership.is_enforced
             && other.source.key.namespace != one.source.key.namespace

@@ -1,8 +1,8 @@
 //! Proxyless gRPC: configuration for gRPC's built-in xDS client.
 //!
-//! A client dials `xds:///HOST:PORT`. The listener with that name refers to the route configuration of the service
-//! port, which refers to its clusters. gRPC supports round robin and ring hash load balancing, and requires locality
-//! weights.
+//! A client dials `xds:///HOST:PORT`. The listener named `HOST:PORT` refers to the route configuration of that service
+//! port, and the route configuration refers to the port's clusters. gRPC supports round robin and ring hash load
+//! balancing, and requires locality weights.
 
 use std::collections::BTreeSet;
 

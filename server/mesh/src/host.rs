@@ -23,7 +23,7 @@ pub fn is_wildcard(host: &str) -> bool {
     host.starts_with('*')
 }
 
-/// Returns true if some name matches both hosts. Either may be a wildcard.
+/// Returns true if the two hosts overlap: at least one hostname matches both. Either host may be a wildcard.
 pub fn matches(one: &str, other: &str) -> bool {
     match (one.strip_prefix('*'), other.strip_prefix('*')) {
         (Some(one), Some(other)) => one.ends_with(other) || other.ends_with(one),

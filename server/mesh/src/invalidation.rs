@@ -47,14 +47,15 @@ impl Types {
     }
 }
 
-/// The result of [`crate::Mesh::update`]. Several can be combined with [`Invalidation::merge`] before a push.
+/// The result of [`crate::Mesh::update`]: the xDS resources that a change made stale. Several invalidations can be
+/// combined with [`Invalidation::merge`] before a push.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Invalidation {
     /// Hosts for which only the endpoints changed.
     pub endpoints: BTreeSet<String>,
     /// Resource types for which any resource of any workload may have changed.
     pub types: Types,
-    /// Pods whose change affects only their own configuration.
+    /// The changed pods for which only the pod's own proxy configuration is affected.
     pub workloads: BTreeSet<ObjectKey>,
     /// The changed objects, as `kind namespace/name`, for logs and status.
     pub objects: BTreeSet<String>,

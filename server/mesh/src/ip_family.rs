@@ -46,8 +46,8 @@ pub enum IpFamilies {
 }
 
 impl IpFamilies {
-    /// Returns a workload's families. The primary is that of the address in its node ID, and the secondary comes from
-    /// its pod.
+    /// Returns a workload's IP families. The primary family is that of the address in the xDS node ID. The secondary
+    /// family is that of the pod's second address, if there is one.
     pub fn of(view: &View, workload: &Workload) -> IpFamilies {
         match (
             IpFamily::of(&workload.address),
@@ -80,7 +80,8 @@ impl IpFamilies {
         }
     }
 
-    /// Restricts each Kubernetes Service to these families, in this order. Removes Services that have none of them.
+    /// Restricts each Kubernetes Service to the IP families in `self`, in the same order of preference. Removes
+    /// Services that support none of these families.
     pub fn restrict_services(self, services: &mut BTreeMap<String, Arc<Service>>) {
         services.retain(|_, service| {
             let service_families = &service.families;
@@ -106,7 +107,7 @@ impl IpFamilies {
         });
     }
 
-    /// Makes a wildcard listener bind in each of these families. The listener's name is unchanged.
+    /// Makes a listener on the wildcard address bind in every IP family in `self`. The listener's name is unchanged.
     pub fn bind_all_families(self, listener: &mut listener::Listener) {
         use core::address::Address::SocketAddress;
         use core::socket_address::PortSpecifier::PortValue;

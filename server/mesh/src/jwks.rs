@@ -1,5 +1,5 @@
 //! JWKS for JWT validation. Proxies receive the keys inline and never fetch them. The leader fetches each JWKS and
-//! stores it in a Secret, so that all servers distribute the same keys, even after a restart while the issuer is
+//! stores it in a Secret. All servers therefore distribute the same keys, even if a server restarts while the issuer is
 //! unavailable.
 
 use std::collections::BTreeMap;
@@ -98,8 +98,9 @@ pub(crate) fn usable_jwks<'a>(view: &'a View, rule: &'a JwtRule) -> Option<&'a s
     is_usable(&serde_json::from_str(text).ok()?).then_some(text.as_str())
 }
 
-/// Returns a JWKS that validates no token, because Envoy rejects an empty JWKS. The bytes of its Ed25519 public key are
-/// an English sentence, so no matching private key is known.
+/// Returns a placeholder JWKS that validates no token. An empty JWKS cannot be used for this purpose, because Envoy
+/// rejects it. The bytes of the placeholder's Ed25519 public key are an English sentence, so nobody knows a matching
+/// private key.
 pub(crate) fn reject_all_jwks() -> String {
     let x = URL_SAFE_NO_PAD.encode("keys of the issuer are not known");
     json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "alg": "EdDSA", "kid": "unknown", "x": x}]})

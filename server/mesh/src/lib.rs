@@ -3,12 +3,14 @@
 //!
 //! **Input:** object changes from watches ([`Mesh::update`]) and the requesting [`Workload`]. **Output:** xDS resources
 //! ([`Mesh::generate`]) with the names and structure of Istio 1.2x, each versioned by a digest of its bytes. Each
-//! change also yields the resources that it invalidates ([`Invalidation`]), so that the xDS server pushes only those.
+//! change also yields the set of resources that it invalidates ([`Invalidation`]), so that the xDS server pushes only
+//! those resources.
 //!
 //! Invariants:
 //! - The same objects produce the same bytes on every server, regardless of the history of changes.
-//! - The cost of an endpoint change depends on that service's endpoints, not on the number of services.
-//! - No resource refers to a missing cluster unless a user's object does.
+//! - The cost of an endpoint change depends on the number of endpoints of the changed service, not on the number of
+//!   services.
+//! - A generated resource refers to a missing cluster only if the user's object refers to a missing destination.
 //! - Configuration that a proxy would reject is omitted or made to fail closed, and does not block other configuration.
 //! - If host ownership is enforced, no namespace's objects receive traffic for another namespace's hosts.
 //! - Every route, cluster and virtual host names its source object in its metadata.

@@ -1,5 +1,5 @@
-//! Generates sidecar listeners (LDS): `virtualOutbound`, `virtualInbound`, and one unbound listener per service
-//! address, to which `virtualOutbound` hands off connections.
+//! Generates sidecar listeners (LDS): `virtualOutbound`, `virtualInbound`, and one listener per service address. The
+//! per-service listeners bind no socket; `virtualOutbound` hands connections off to them.
 
 mod chain;
 mod connection;
@@ -30,9 +30,10 @@ const HTTP_MANAGER: &str = "envoy.filters.network.http_connection_manager";
 pub const TCP_PROXY: &str = "envoy.filters.network.tcp_proxy";
 /// The application protocols that the HTTP inspector reports for plaintext HTTP/1 and HTTP/2.
 pub const PLAIN_HTTP: [&str; 3] = ["http/1.0", "http/1.1", "h2c"];
-/// How long protocol detection waits for a client's first bytes before treating the connection as TCP. Server-first
-/// protocols are delayed by this much, and slower clients lose HTTP routing. 500 ms is longer than a busy machine needs
-/// between connecting and sending, and shorter than users notice.
+/// How long protocol detection waits for a client's first bytes before treating the connection as TCP. Protocols in
+/// which the server speaks first are delayed by this time, and an HTTP client that takes longer to send its request
+/// gets no HTTP routing. 500 ms is long enough for a client on a busy machine to start sending, and short enough that
+/// users do not notice the delay.
 const DETECTION_TIMEOUT_MS: u64 = 500;
 
 /// Finalizes listeners: binds them in the workload's IP families, applies Telemetry settings, and removes parts that a

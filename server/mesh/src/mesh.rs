@@ -28,7 +28,7 @@ use crate::workload::{CLUSTER_ID, Role, Workload};
 use crate::{gateway, grpc, listener, mtls, route, secret, validate};
 
 /// Maximum number of cached load assignments: enough for 5,000 services in two localities, about 40 MB at ten endpoints
-/// per service. Beyond that, the entries that sort first are evicted and regenerated on demand.
+/// per service. When the cache is full, the entries with the smallest keys are evicted, and are regenerated on demand.
 const MAX_CACHED_ASSIGNMENTS: usize = 20_000;
 
 /// Cache key of a load assignment: host, cluster name, scope and client location.
@@ -42,8 +42,8 @@ pub struct Mesh {
     rules: OnceLock<RuleIndex>,
     scopes: Mutex<ScopeCache>,
     assignments: Mutex<BTreeMap<AssignmentKey, Resource>>,
-    /// Cached proxy rejection messages per object, keyed as in [`Invalidation::objects`]. An entry is evicted when its
-    /// object changes.
+    /// For each object, the cached messages that explain why a proxy would reject parts of it. Keys have the same
+    /// format as in [`Invalidation::objects`]. An entry is evicted when its object changes.
     rejections: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
@@ -81,7 +81,8 @@ impl Mesh {
         for object in &invalidation.objects {
             rejections.remove(object);
         }
-        // Scopes do not depend on endpoints or Secret contents, so only other changes clear them.
+        // Scopes do not depend on endpoints or on the contents of Secrets, so clear the cached scopes only if another
+        // resource type was invalidated.
         let scope_types = Types::CLUSTERS.union(Types::LISTENERS).union(Types::ROUTES);
         if invalidation.types.intersects(scope_types) {
             self.routings = OnceLock::new();
@@ -111,7 +112,7 @@ impl Mesh {
     pub fn workload(&self, node: &Node) -> Result<Workload, NodeIdError> {
         let mut workload = Workload::from_node(node)?;
         if let Some(pod) = self.view.pods.get(&workload.key()) {
-            // The pod's labels are authoritative. The proxy reports the labels that it had at startup.
+            // Use the pod's current labels. The proxy only reports the labels that the pod had when the proxy started.
             workload.labels.clone_from(&pod.labels);
             if workload.locality.is_unknown() {
                 workload.locality = locality_of(&self.view, pod);
@@ -130,15 +131,15 @@ impl Mesh {
     /// Returns the mesh CA and the workload's SPIFFE identity.
     pub fn identity(&self, workload: &Workload) -> Option<(&SigningCa, String)> {
         let ca = self.view.signing_ca()?;
-        // A pod's service account is known from the API. Any other client has authenticated as the account that it
-        // reports.
+        // For a pod, take the service account from the Pod object. For any other client, the reported service account
+        // can be trusted, because the client has authenticated as that account.
         let pod = self.view.pods.get(&workload.key());
         let account = pod.map_or(&workload.service_account, |pod| &pod.service_account);
         let identity = mtls::identity(&self.view, &workload.namespace, account);
         (!account.is_empty()).then_some((ca, identity))
     }
 
-    /// Returns the workload that a pod's proxy would connect as.
+    /// Returns the workload that the pod's proxy would identify itself as when it connects.
     pub fn workload_of_pod(&self, key: &ObjectKey) -> Option<Workload> {
         let pod = self.view.pods.get(key)?;
         Some(Workload {
@@ -234,8 +235,8 @@ impl Mesh {
         affected
     }
 
-    /// Returns the proxy rejection messages for an object. `find` is called once per change of the object, and its
-    /// result is cached.
+    /// Returns the messages that explain why a proxy would reject parts of an object. `find` computes the messages, and
+    /// its result is cached until the object changes.
     pub(crate) fn rejections(
         &self,
         kind: &str,

@@ -20,7 +20,8 @@ use crate::view::{Pod, View, in_namespace, selects};
 /// SDS name of a workload's own certificate. [`ROOT_CA_SECRET`] is the SDS name of the CA bundle that it trusts.
 pub const WORKLOAD_CERT_SECRET: &str = "default";
 pub const ROOT_CA_SECRET: &str = "ROOTCA";
-/// ALPN values with which proxies indicate HTTP inside mTLS. [`TCP_ALPN`] indicates any other protocol.
+/// The ALPN values that a proxy offers to indicate that an mTLS connection carries HTTP. For any other protocol, the
+/// proxy offers [`TCP_ALPN`].
 pub const HTTP_ALPN: [&str; 3] = ["istio-http/1.0", "istio-http/1.1", "istio-h2"];
 pub const TCP_ALPN: [&str; 2] = ["istio-peer-exchange", "istio"];
 /// All of Istio's mTLS ALPN values.
@@ -91,8 +92,8 @@ fn legacy_mode(policy: &Policy) -> Mode {
     }
 }
 
-/// Returns the most specific PeerAuthentication that sets a mode: port level, then workload, namespace and mesh. At
-/// each level the oldest wins.
+/// Returns the most specific PeerAuthentication that sets a mode. The order of precedence is port, workload, namespace
+/// and mesh. If several policies apply at the same level, the oldest policy wins.
 pub(crate) fn peer_authentication<'a>(
     view: &'a View,
     workload_port: WorkloadPort<'_>,
@@ -206,8 +207,9 @@ pub fn downstream(view: &View, http: bool) -> core::TransportSocket {
     socket(TLS_SOCKET, &context)
 }
 
-/// Builds the client-side mTLS socket. The server must present one of `names` or, if that is empty, an identity in
-/// `namespace`. Each endpoint's metadata specifies its exact identity.
+/// Builds the client-side mTLS transport socket. The server must present one of the identities in `names` or, if
+/// `names` is empty, any identity in `namespace`. The exact identity of each endpoint is specified separately, in the
+/// endpoint's metadata.
 pub fn upstream(
     view: &View,
     sni: String,

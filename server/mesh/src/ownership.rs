@@ -1,9 +1,9 @@
-//! Host ownership: determines which namespaces may route a host for the clients of other namespaces.
+//! Host ownership: determines which namespaces may define routes for a host that affect clients in other namespaces.
 //!
 //! A Service's hosts belong to its namespace ([`mesh`]). A hostname on a gateway ([`gateway`]) and an external host of
 //! a ServiceEntry belong to the namespace that claimed them first ([`owners`]). The root namespace may route any host,
 //! and every namespace may route the requests of its own clients. Ownership is always computed so that [`violations`]
-//! can be reported, but it affects proxy configuration only if the cluster enforces it.
+//! can be reported, but it affects proxy configuration only if the cluster enforces ownership.
 
 mod gateway;
 mod mesh;
@@ -28,8 +28,8 @@ use crate::workload::Workload;
 pub use gateway::GatewayOwners;
 pub use mesh::{is_visible, may_capture, may_route, prefers_own_route};
 
-/// Maximum number of gateways whose owners are cached. There is one entry per set of pod labels, and clients that are
-/// not pods can choose arbitrary labels.
+/// Maximum number of gateways for which host owners are cached. The cache has one entry per set of gateway labels. It
+/// needs a limit because an xDS client that is not a pod can report arbitrary labels.
 const MAX_CACHED_GATEWAYS: usize = 256;
 
 /// The cluster's host ownership settings, from the annotations of Namespace `kube-system`.
@@ -74,7 +74,7 @@ impl Source {
 pub enum DenialReason {
     /// The host belongs to the namespace of this object.
     OwnedBy(Source),
-    /// The host is a Service DNS name in this namespace, but no such Service exists.
+    /// The host has the form of a Service DNS name in the given namespace, but no such Service exists.
     Namespace(String),
     /// An administrator has assigned the host to other namespaces.
     Assigned,
@@ -82,7 +82,7 @@ pub enum DenialReason {
     TooBroad,
 }
 
-/// An object's claim on something that belongs to another namespace.
+/// An object's claim on a host, port or address that belongs to another namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Violation {
     pub offender: Source,
@@ -100,7 +100,8 @@ type Rank = (u64, Option<Timestamp>);
 struct Claimant {
     source: Source,
     created: Rank,
-    /// Target, listener and revision of the claims that admission has recorded, by host.
+    /// The claims that admission has recorded on the object, by host. Each entry holds the claim's target, its
+    /// listener, and the revision at which the claim was made.
     recorded: BTreeMap<String, Vec<(String, String, u64)>>,
     shares: Vec<String>,
 }
@@ -152,10 +153,10 @@ fn includes<'a>(namespaces: impl IntoIterator<Item = &'a String>, namespace: &st
     all.any(|it| it == "*" || it == namespace)
 }
 
-/// Cache key of a gateway: its namespace, its labels, and whether it is a pod and can therefore have named ports.
+/// The cache key of a gateway: its namespace, its labels, and whether it is a pod (only pods can have named ports).
 type GatewayKey = (String, BTreeMap<String, String>, bool);
 
-/// Cache of computed owners, cleared when an object that they depend on changes.
+/// Cache of the computed host owners. It is cleared when an object that affects ownership changes.
 #[derive(Debug, Default)]
 pub struct Cache {
     mesh: OnceLock<mesh::MeshOwners>,
@@ -187,8 +188,8 @@ fn gateway_owners(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
     built
 }
 
-/// Returns the owners that a gateway's configuration must respect. Permits everything unless the cluster enforces
-/// ownership.
+/// Returns the host owners that a gateway's configuration must respect. If the cluster does not enforce ownership, the
+/// returned value permits everything.
 pub fn enforced(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
     match view.ownership.is_enforced {
         true => gateway_owners(view, workload),

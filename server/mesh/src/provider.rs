@@ -23,7 +23,8 @@ impl<'a> ProviderService<'a> {
         let (host, port) = provider.service()?;
         let root = &view.mesh.root_namespace;
         let candidates = view.registry.for_host(host).iter();
-        // Unless MeshConfig specifies the provider's namespace, only the host's owner may supply the service.
+        // Unless MeshConfig specifies the provider's namespace, only use a service that is defined in the namespace
+        // that owns the provider's host.
         let mut candidates = candidates.filter(|it| {
             provider.namespace().is_some() || ownership::is_visible(view, it, root, Role::Router)
         });

@@ -73,7 +73,8 @@ pub fn outbound(
     configuration
 }
 
-/// Returns the virtual host for one service port, with all of the service's names, with and without the port.
+/// Returns the virtual host for one service port. Its domains include each of the service's names, both with and
+/// without the port suffix.
 pub fn service_virtual_hosts(
     view: &View,
     scope: &Scope,
@@ -91,7 +92,7 @@ pub fn service_virtual_hosts(
     hosts
 }
 
-/// Builds a route configuration with the settings that all of them share.
+/// Builds a route configuration with the settings that are common to all route configurations.
 pub fn configuration(name: &str, hosts: Vec<pb::VirtualHost>) -> pb::RouteConfiguration {
     pb::RouteConfiguration {
         name: name.to_owned(),
@@ -154,8 +155,8 @@ fn virtual_hosts(
     hosts
 }
 
-/// Groups the hosts on a port by their routes: first those with a VirtualService, oldest first, then the others with a
-/// default route.
+/// Groups the hosts on a port by their routes. Hosts that have a VirtualService come first, ordered by the age of the
+/// VirtualService, oldest first. The remaining hosts follow, with a default route.
 fn groups(
     view: &View,
     scope: &Scope,
@@ -164,7 +165,8 @@ fn groups(
     port: u32,
     only: Option<&str>,
 ) -> Vec<Group> {
-    // An egress listener with an explicit port also includes services whose only port has another number.
+    // An egress listener with an explicit port also includes any service that has exactly one port, even if the port
+    // numbers differ.
     let on_port: BTreeMap<&str, (&Arc<Service>, &Port)> = egress
         .services
         .values()
@@ -251,8 +253,9 @@ fn groups(
     groups
 }
 
-/// Selects the VirtualService for each host: an exact match before a wildcard, a more specific wildcard before a
-/// broader one, and older before newer. Host ownership takes precedence over all of these.
+/// Selects the VirtualService for each host. An exact match wins over a wildcard, a more specific wildcard over a
+/// broader wildcard, and an older VirtualService over a newer one. Host ownership takes precedence over all of these
+/// rules.
 fn choose<'a>(
     view: &View,
     client: &str,

@@ -184,8 +184,8 @@ fn qualify_http_route(route: &mut HttpRoute, namespace: &str) {
     }
 }
 
-/// Returns a delegate's routes, each narrowed by the matches of the delegating route. Returns none if the delegate does
-/// not exist or is not exported to this namespace. Nested delegation is ignored.
+/// Returns the routes of a delegate VirtualService, each narrowed by the match conditions of the delegating route.
+/// Returns no routes if the delegate does not exist or is not exported to this namespace. Nested delegation is ignored.
 fn delegated(
     view: &View,
     namespace: &str,
@@ -244,7 +244,8 @@ fn delegated(
     routes
 }
 
-/// Fills in the settings that a delegate's route omits from the delegating route.
+/// Copies settings from the delegating route `root` into the delegate's route, for each setting that the delegate's
+/// route does not specify.
 fn inherit(route: &mut HttpRoute, root: &HttpRoute) {
     route.rewrite = route.rewrite.take().or_else(|| root.rewrite.clone());
     route.timeout = route.timeout.or(root.timeout);

@@ -1,4 +1,4 @@
-//! Preprocessed DestinationRules: merges the rules for each host and selects the one that applies to a client.
+//! Preprocessed DestinationRules: merges the rules for each host, and selects the merged rule that applies to a client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use crate::reference;
 use crate::service::{Service, Visibility};
 use crate::view::View;
 
-/// The merged DestinationRules of one namespace for one host. The oldest rule that has a traffic policy supplies it,
-/// and subsets are combined.
+/// The merged DestinationRules of one namespace for one host. The traffic policy comes from the oldest rule that
+/// defines a traffic policy. The subsets of all rules are combined.
 #[derive(Debug, Clone)]
 pub struct Rule {
     pub keys: Vec<ObjectKey>,
@@ -175,8 +175,9 @@ impl RuleIndex {
         index
     }
 
-    /// Returns the rule that applies to a service for a client. Searches the client's namespace, then the service's,
-    /// then the root namespace, and picks the most specific host in the first that has a match.
+    /// Returns the DestinationRule that a client uses for a service. Searches the client's namespace, then the
+    /// service's namespace, then the root namespace. In the first namespace that has a matching rule, the rule with the
+    /// most specific host wins.
     pub fn find(
         &self,
         service: &Service,

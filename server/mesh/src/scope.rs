@@ -20,9 +20,9 @@ use crate::service::{Resolution, Service};
 use crate::view::{View, selects};
 use crate::workload::{Role, Workload};
 
-/// Maximum number of cached results per scope. The limit is needed because clients can request route configurations by
-/// any name. A real mesh needs fewer entries: one per port and per service with protocol detection. Further results are
-/// regenerated on each request.
+/// Maximum number of cached results per scope. The limit is needed because clients can request route configurations
+/// with arbitrary names. A real mesh stays below the limit: it needs one entry per port, plus one entry per service
+/// that uses protocol detection. Results that do not fit in the cache are regenerated on each request.
 const MAX_CACHED_RESULTS: usize = 16_384;
 
 /// The properties of a workload that determine its scope.
@@ -34,12 +34,12 @@ pub struct ScopeKey {
     /// The workload's labels. Empty unless some configuration depends on labels.
     pub labels: BTreeMap<String, String>,
     pub families: IpFamilies,
-    /// True if the workload is a pod. The properties of other clients are self-reported, so configuration generated for
-    /// them is never reused for pods.
+    /// True if the workload is a pod. Clients that are not pods report their own properties, which cannot be verified,
+    /// so configuration generated for those clients is never reused for pods.
     pub is_pod: bool,
 }
 
-/// An egress listener of a Sidecar, or the default one for all ports.
+/// An egress listener from a Sidecar resource, or the default egress listener, which covers all ports.
 #[derive(Debug)]
 pub struct Egress {
     pub port: Option<EgressPort>,
@@ -62,7 +62,7 @@ pub struct EgressPort {
 pub struct Scope {
     pub key: ScopeKey,
     pub egress: Vec<Egress>,
-    /// The services of all egress listeners, and those that their routes point to.
+    /// The services of all egress listeners, plus the services that the listeners' routes send traffic to.
     pub services: Arc<BTreeMap<String, Arc<Service>>>,
     /// Changes whenever the set of visible services changes.
     pub version: ScopeVersion,
@@ -165,7 +165,8 @@ impl Scope {
             || routings.uses_source_labels
             || rules.uses_workload_selector
             || view.telemetries.values().any(|it| crate::telemetry::is_workload_scoped(it))
-            // Spans carry a service name that is derived from the labels.
+            // OpenTelemetry tracing depends on the labels, because spans carry a service name that is derived from
+            // them.
             || view.mesh.extension_providers.iter().any(|it| it.opentelemetry.is_some())
             || filters
                 .clone()
@@ -236,8 +237,8 @@ impl Scope {
                 egress
             }
         };
-        // Always include the services of extension providers, even if they are not visible in the namespace or the
-        // namespace defines the same hosts itself.
+        // Always include the services of extension providers, even if they are not exported to the workload's
+        // namespace, or if that namespace defines its own services with the same hosts.
         let providers = view.mesh.extension_providers.iter();
         for provider in providers.filter_map(|it| ProviderService::of(view, it)) {
             services.insert(provider.service.host.clone(), provider.service.clone());
@@ -282,7 +283,8 @@ impl Scope {
     }
 }
 
-/// The services that are visible in a namespace, evaluated lazily because most Sidecars list only a few of them.
+/// The services that are visible in a namespace. They are looked up on demand, because most Sidecar resources list only
+/// a few services.
 #[derive(Clone, Copy)]
 struct VisibleServices<'a> {
     view: &'a View,
@@ -346,8 +348,9 @@ fn gateway_destinations(
     services
 }
 
-/// Returns the Sidecar that applies to a workload: one in its namespace that selects it, or else one in its namespace
-/// without a selector, or else one in the root namespace without a selector. At each level the oldest wins.
+/// Returns the Sidecar resource that applies to a workload. In order of precedence, this is a Sidecar in the workload's
+/// namespace that selects the workload, a Sidecar in that namespace without a selector, or a Sidecar in the root
+/// namespace without a selector. At each level, the oldest Sidecar wins.
 pub fn sidecar_of<'a>(view: &'a View, workload: &Workload) -> Option<&'a Arc<istio::Sidecar>> {
     if workload.role == Role::Router {
         return None;
@@ -405,7 +408,8 @@ fn sidecar_egress(
     };
     let mut services = BTreeMap::new();
     let mut pick = |name: &String, service: &Arc<Service>| {
-        // The pattern may select a service with the same host in another namespace.
+        // Several namespaces may define a service with this host, and the Sidecar's host pattern may select a different
+        // one than is visible by default.
         let candidates = view.registry.for_host(name).iter();
         let picked = [service].into_iter().chain(candidates);
         let mut picked = picked.filter(|it| {

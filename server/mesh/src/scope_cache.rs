@@ -6,12 +6,12 @@ use std::sync::Arc;
 use crate::scope::{Scope, ScopeKey};
 use crate::service::Service;
 
-/// Version of a scope's set of services. It stays the same as long as the services do.
+/// The version of a scope's set of services. The version changes only when the services change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ScopeVersion(u64);
 
 /// The last set of services for each scope key. If a route change makes a new service visible, all resource types must
-/// be regenerated. Most route changes do not, and then only routes are regenerated.
+/// be regenerated. Most route changes leave the set of services unchanged, and then only the routes are regenerated.
 #[derive(Debug, Default)]
 pub(crate) struct ScopeVersions {
     last: BTreeMap<ScopeKey, (ScopeVersion, Arc<BTreeMap<String, Arc<Service>>>)>,
@@ -42,8 +42,8 @@ impl ScopeVersions {
     }
 }
 
-/// Maximum number of cached scopes and of remembered versions. Sized for a large cluster, with one scope per namespace
-/// or, if some configuration depends on labels, one per Deployment.
+/// Maximum number of cached scopes. The same limit applies to remembered scope versions. It is sized for a large
+/// cluster, which has one scope per namespace, or one scope per Deployment if some configuration depends on labels.
 const MAX_CACHED_SCOPES: usize = 1_024;
 
 /// The scopes built since their inputs last changed.

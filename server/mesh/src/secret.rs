@@ -12,7 +12,7 @@ use crate::scope::Scope;
 use crate::view::{Credential, View};
 use crate::workload::{Role, Workload};
 
-/// Suffix of the Secret that holds the CA bundle for the certificate Secret of the same base name.
+/// Name suffix of a CA bundle Secret: `NAME-cacert` holds the CA bundle for the certificate Secret `NAME`.
 pub const CA_SECRET_SUFFIX: &str = "-cacert";
 
 /// The authenticated client of an xDS stream.
@@ -23,9 +23,9 @@ pub struct Requester<'a> {
     pub may_read: &'a dyn Fn(&ObjectKey) -> bool,
 }
 
-/// Returns the subscribed secrets that the requester may have. They come from the workload's namespace or, for an
-/// Ingress, from the Ingress's namespace. A private key is sent only to a requester that may read its Secret, or to the
-/// gateway pod that serves it.
+/// Returns the subscribed secrets that the requester is authorized to receive. They come from the workload's namespace
+/// or, for an Ingress, from the Ingress's namespace. A private key is sent only to a requester that may read the
+/// Secret, or to a gateway pod that serves the corresponding certificate.
 pub fn secrets(
     view: &View,
     scope: &Scope,
@@ -36,8 +36,8 @@ pub fn secrets(
     let pod = view.pods.get(&workload.key()).filter(|_| requester.is_pod);
     let is_router = workload.role == Role::Router;
     let is_gateway = is_router && pod.is_some_and(|it| it.gateway);
-    // A pod that runs another proxy, such as stock Envoy, counts as a gateway if a Gateway in its own namespace selects
-    // it.
+    // A pod that runs a proxy other than Trireme's, such as stock Envoy, counts as a gateway if a Gateway in the pod's
+    // own namespace selects the pod.
     let can_be_gateway = is_gateway || (is_router && pod.is_some_and(|it| !it.sidecar));
     let servers = match is_router {
         true => gateway::servers(view, workload)
@@ -112,7 +112,8 @@ pub fn secrets(
     local.chain(certificates).chain(root_ca).collect()
 }
 
-/// Builds the secret for a workload's own PEM certificate. The private key is empty if the workload generated it.
+/// Builds the SDS secret for a workload's own PEM certificate. `private_key` is empty if the workload generated its own
+/// key.
 pub fn workload_certificate(certificate: &[u8], private_key: &[u8]) -> Resource {
     let secret = tls::Secret {
         name: mtls::WORKLOAD_CERT_SECRET.to_owned(),

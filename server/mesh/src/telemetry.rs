@@ -1,5 +1,5 @@
 //! Telemetry API: access logs, metrics and tracing for a workload's proxy. Workload-level settings override
-//! namespace-level ones, which override mesh-wide ones.
+//! namespace-level settings, and namespace-level settings override mesh-wide settings.
 
 mod tracing;
 
@@ -109,8 +109,8 @@ impl Settings {
     }
 }
 
-/// Returns the effective access logs. A level that configures logging replaces the levels above it, and inherits their
-/// providers if it lists none.
+/// Returns the effective access logs. A level (mesh, namespace or workload) that configures logging replaces the
+/// settings of the broader levels. If it lists no providers, it inherits the providers of the broader levels.
 fn logs(
     mesh: &MeshConfig,
     levels: &[&TelemetrySpec],

@@ -1,6 +1,7 @@
-//! Validates generated configuration with the proxy's own parser. A proxy rejects a whole listener or route
-//! configuration, which blocks all further updates to it, so the smallest invalid part is removed instead. Invalid
-//! security configuration is replaced with configuration that fails closed.
+//! Validates generated configuration with the proxy's own parser. If any part of a listener or route configuration is
+//! invalid, a proxy rejects the whole resource, which blocks all further updates to that resource. This module
+//! therefore removes the smallest invalid part before the resource is sent. Invalid security configuration is replaced
+//! with configuration that fails closed.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -26,15 +27,16 @@ use hcm::http_connection_manager::RouteSpecifier;
 /// The result of validating one part. The error is the reason for its rejection.
 pub type ValidationResult = Result<(), String>;
 
-/// Name of the placeholder resources in which a part is validated.
+/// The name of the placeholder resources that wrap a piece of configuration, so that the piece can be validated on its
+/// own.
 const PLACEHOLDER_NAME: &str = "trial";
 
-/// Maximum number of cached digests, about 1 MB. This is several times the number of listeners and routes in a large
-/// mesh.
+/// Maximum number of cached digests, which take about 1 MB in total. This is several times the number of listeners and
+/// routes in a large mesh.
 const MAX_CACHED_DIGESTS: usize = 65_536;
 
-/// Digests of the resources that the parser has accepted. The cache avoids parsing, which is slow because it compiles
-/// regular expressions. Most generated resources are identical to earlier ones.
+/// Digests of the resources that the proxy's parser has accepted. Parsing is slow because it compiles regular
+/// expressions. Most generated resources are identical to earlier resources, so this cache avoids most of the parsing.
 #[derive(Debug, Default)]
 pub struct ValidationCache(Mutex<BTreeSet<u64>>);
 
@@ -172,8 +174,8 @@ pub fn repair_routes(all: &mut route::RouteConfiguration) {
     });
 }
 
-/// Repairs a listener. A filter chain that cannot be repaired is kept but closes its connections, which would otherwise
-/// fall through to a broader chain.
+/// Repairs a listener. A filter chain that cannot be repaired is changed to close its connections. Removing the chain
+/// instead would let those connections fall through to a broader chain.
 pub fn repair_listener(listener: &mut pb::Listener) {
     for chain in listener
         .filter_chains
@@ -194,7 +196,8 @@ pub fn repair_listener(listener: &mut pb::Listener) {
     if parse::listener(listener).is_ok() {
         return;
     }
-    // The remaining error is in a chain's match criteria, either alone or in conflict with an earlier chain.
+    // If the listener is still invalid, the error is in a filter chain's match criteria: they are either invalid or in
+    // conflict with an earlier chain. Add the chains back one at a time, and drop those that cause an error.
     for chain in std::mem::take(&mut listener.filter_chains) {
         listener.filter_chains.push(chain);
         if parse::listener(listener).is_err() {

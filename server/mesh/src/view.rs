@@ -106,7 +106,8 @@ pub struct View {
     pub envoy_filters: Typed<istio::EnvoyFilter>,
     pub(crate) ownership: Settings,
     pub(crate) owners: Cache,
-    /// For each Service, its identity as an owner and the namespaces with which it shares its hosts.
+    /// For each Service, the reference that identifies the Service as the owner of its hosts, and the namespaces with
+    /// which it shares those hosts.
     pub(crate) service_owners: BTreeMap<ObjectKey, (Source, Vec<String>)>,
     /// The addresses and pod CIDRs of each node.
     pub(crate) node_ranges: BTreeMap<String, Vec<IpRange>>,
@@ -333,7 +334,7 @@ impl View {
             None => drop(self.pods.remove(key)),
         }
         let mut invalidation = Invalidation::default();
-        // Readiness is not compared, because a Service's EndpointSlices report it.
+        // Do not compare the pod's readiness, because readiness changes arrive through the Service's EndpointSlices.
         let endpoint_fields = |pod: &Option<Arc<Pod>>| {
             pod.as_ref().map(|it| {
                 (
@@ -407,7 +408,7 @@ impl View {
         if let Some(invalidation) = self.update_jwks(key, secret.as_ref()) {
             return invalidation;
         }
-        // As in Istio, generic Secrets with these keys are also accepted.
+        // As in Istio, also accept generic (non-TLS) Secrets that have these data keys.
         let credential = secret.and_then(|secret| {
             let data = secret.data.unwrap_or_default();
             let take = |names: &[&str]| {
@@ -427,7 +428,8 @@ impl View {
         });
         let had_certificate = self.certificate(key).is_some();
         let changed = store_object(&mut self.credentials, key, credential);
-        // An Ingress serves TLS only while its certificate exists.
+        // An Ingress serves TLS only while its certificate exists, so adding or removing the certificate changes the
+        // listeners.
         let affects_listeners = (had_certificate != self.certificate(key).is_some()
             && self.is_ingress_secret(key))
             || self.api.references_secret(key);
@@ -519,8 +521,9 @@ impl View {
     }
 }
 
-/// Invalidates a service's endpoints. Also invalidates listeners for a headless service with non-HTTP ports, which has
-/// one listener per pod, and clusters for a DNS service, whose endpoints are inline.
+/// Invalidates a service's endpoints. For a headless service with non-HTTP ports, also invalidates listeners, because
+/// such a service has one listener per pod. For a DNS service, also invalidates clusters, because its endpoints are
+/// embedded in its clusters.
 fn invalidate_endpoints(service: &Service, invalidation: &mut Invalidation) {
     use crate::protocol::Treatment;
     use crate::service::Resolution;

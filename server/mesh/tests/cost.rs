@@ -11,8 +11,8 @@ use trireme_mesh::{Kind, Mesh, Subscription, Types, Workload};
 const ENDPOINTS: usize = 10;
 /// Number of measured changes. The median is used, to tolerate a busy machine.
 const ROUNDS: usize = 201;
-/// Maximum allowed slowdown. Tree depth and cache misses grow with size, but a scan of all services would be 50 times
-/// slower.
+/// Maximum allowed slowdown in the large mesh, relative to the small mesh. Some slowdown is expected, because tree
+/// depth and cache misses grow with size. A scan of all services would be 50 times slower.
 const MAX_SLOWDOWN: f64 = 4.0;
 
 fn service(index: usize) -> Value {

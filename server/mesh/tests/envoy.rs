@@ -1,5 +1,5 @@
 //! Checks that stock Envoy accepts the configuration generated for every golden file. The Envoy binary comes from the
-//! `ENVOY` environment variable or from `scripts/peers.sh`. The test is skipped if it is missing.
+//! `ENVOY` environment variable or from `scripts/peers.sh`. The test is skipped if the binary is missing.
 
 mod support;
 

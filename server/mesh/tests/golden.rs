@@ -1,6 +1,7 @@
-//! Golden tests: `golden/NAME.yaml` contains user objects, and `golden/NAME.txt` the configuration generated from them.
-//! The leading comments of the YAML select the workload (`# for: sidecar default app=web`) and the resources to render
-//! (`# show: routes 80`, a type and all or part of a name). Set `MESH_GOLDEN=write` to regenerate the text files.
+//! Golden tests: `golden/NAME.yaml` contains user objects, and `golden/NAME.txt` contains the configuration generated
+//! from them. Comments at the top of the YAML file select the workload (`# for: sidecar default app=web`) and the
+//! resources to render (`# show: routes 80`, which gives a resource type and a full or partial resource name). Set
+//! `MESH_GOLDEN=write` to regenerate the text files.
 
 mod support;
 
@@ -84,7 +85,8 @@ fn generated_config_matches_golden_files() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// A node's labels may arrive after its pods. The proxies on it must then get new locality priorities.
+/// The mesh may learn a node's locality labels after it has seen the node's pods. The proxies on that node must then
+/// get new locality priorities.
 #[test]
 fn node_locality_change_invalidates_its_proxies() {
     let base = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/base.yaml");

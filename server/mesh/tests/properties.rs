@@ -225,8 +225,8 @@ fn referenced_clusters(routes: &route::RouteConfiguration) -> Vec<String> {
         .collect()
 }
 
-/// Returns true if the objects themselves may leave the cluster unresolved, because its service, port or subset does
-/// not exist.
+/// Returns true if a reference to this cluster may legitimately be unresolved, because the test's objects do not define
+/// the cluster's service, port or subset.
 fn may_be_unresolved(objects: &BTreeMap<(String, String, String), Value>, cluster: &str) -> bool {
     let parts: Vec<&str> = cluster.split('|').collect();
     let (port, subset, host) = (parts[1], parts[2], parts[3]);
@@ -244,7 +244,8 @@ fn may_be_unresolved(objects: &BTreeMap<(String, String, String), Value>, cluste
             .iter()
             .any(|it| it["port"].as_u64() == port.parse().ok())
     });
-    // A subset depends on which DestinationRule applies. The golden tests cover subset resolution.
+    // Always allow an unresolved subset, because whether it exists depends on which DestinationRule applies. The golden
+    // tests cover subset resolution.
     !(serves || entry) || !subset.is_empty()
 }
 
@@ -354,7 +355,7 @@ proptest! {
                 apply(&mut mesh, object);
                 objects.insert(identity(object), object.clone());
             }
-            // Generate in between to fill the caches, which later changes must invalidate.
+            // Generate configuration between changes to fill the caches, which later changes must then invalidate.
             if index % 2 == 0 {
                 state(&mesh);
             }

@@ -77,7 +77,8 @@ spec: {tls: [{secretName: a-cert}], defaultBackend: {service: {name: a, port: {n
             .version,
         first.version
     );
-    // The listener must be updated too, because one that waits for a missing certificate serves no traffic.
+    // Deleting the Secret must also update the listener, because a listener that is waiting for a missing certificate
+    // serves no traffic.
     let deleted = delete(&mut mesh, &secret);
     assert!(deleted.types.contains(Types::LISTENERS));
     assert_eq!(certificate(&mesh), None);

@@ -12,7 +12,8 @@ use crate::read_cache::ReadCache;
 
 /// Size limit of the in-memory event buffer. A watcher that is further behind reads from the store.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
-/// Limit on the number of buffered revisions, because small events use more memory than their payload size suggests.
+/// Limit on the number of buffered revisions. The byte limit alone is not enough, because small events use more memory
+/// than their payload size suggests.
 const MAX_BUFFERED_REVISIONS: usize = 8192;
 
 /// Position of the state machine in the log and in the revision history.
@@ -58,7 +59,7 @@ impl RevisionEvents {
     }
 }
 
-/// Registration of one watcher: its key range, and the means to wake it.
+/// A registered watcher: its key range, and the `Notify` that wakes it.
 pub struct Watcher {
     pub start: Bytes,
     pub end: Bytes,
@@ -126,8 +127,8 @@ impl Applied {
         self.progress.subscribe()
     }
 
-    /// Publishes the progress and the events of a write to the store, in revision order, and wakes the matching
-    /// watchers.
+    /// Called after a write to the store. Publishes the new apply progress and the write's events in revision order,
+    /// and wakes the watchers whose key range matches.
     pub fn publish(&self, index: u64, meta: Meta, revision_events: Vec<RevisionEvents>) {
         {
             let mut recent = self.recent();

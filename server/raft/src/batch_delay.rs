@@ -1,19 +1,20 @@
-//! Adaptive batching delay for proposals, used on the leader and for forwarding to it.
+//! Adaptive batching delay for proposals. It is used both on the leader and on followers that forward proposals to the
+//! leader.
 //!
-//! Each batch costs every member one sync and several messages, however few entries it has. When many clients have just
-//! proposed concurrently, the next batch therefore waits briefly for their next proposals. With one or a few proposers
-//! there is no delay.
+//! Each batch costs every member one fsync and several messages, no matter how few entries it has, so large batches are
+//! cheaper. When many clients have just proposed concurrently, they are likely to propose again soon, and the next
+//! batch waits briefly for those proposals. With one or a few proposers there is no delay.
 
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-/// Capacity of the proposal queue. When it is full, callers wait to enqueue. It equals the maximum number of proposals
-/// that openraft merges into one batch.
+/// Capacity of the proposal queue. When the queue is full, callers wait to enqueue. The capacity equals the maximum
+/// number of proposals that openraft merges into one batch.
 pub const MAX_QUEUED: usize = 4096;
-/// Minimum number of concurrent proposers for a batch to be delayed. With fewer, further proposals are unlikely to
-/// arrive in time.
+/// Minimum number of concurrent proposers for a batch to be delayed. With fewer proposers, more proposals are unlikely
+/// to arrive during the delay.
 const MIN_CONCURRENCY: usize = 4;
 /// A batch of this size is sent without further delay.
 const TARGET_BATCH_SIZE: usize = 32;
@@ -61,8 +62,8 @@ impl<T> Batcher<T> {
             };
             timeout(delay, fill).await.ok();
         }
-        // Tokio runs a woken task immediately after its waker. Yield so that other ready tasks can enqueue their
-        // proposals too.
+        // Tokio runs a woken task immediately after the task that woke it, so only one proposal may be queued so far.
+        // Yield so that other ready tasks can enqueue their proposals too.
         tokio::task::yield_now().await;
         while batch.len() < MAX_QUEUED
             && let Ok(next) = self.queue.try_recv()

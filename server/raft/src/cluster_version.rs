@@ -1,16 +1,18 @@
 //! Cluster version negotiation. The [cluster version](trireme_state::cluster_version) determines which commands may
 //! appear in the Raft log.
 //!
-//! The leader polls the members for the versions that they support. When all of them have supported a higher version
-//! for the whole rollback window of an upgrade, the leader finalizes that version. The invariant is that every member
-//! can apply every entry in the log:
+//! The leader polls the members for the versions that they support. When all members have supported a higher version
+//! for the whole rollback window (the period in which an upgrade can still be undone), the leader finalizes that
+//! version. The invariant is that every member can apply every entry in the log. These rules maintain it:
 //!
 //! - A server is added only after it has reported that it supports the current cluster version.
 //! - On the leader, adding a server and finalizing a version are mutually exclusive until the outcome is in the log.
-//! - The leader compares versions only after it has applied all entries up to the first one of its own term, and its
-//!   proposal is valid for that term only. Any change by another leader is therefore either visible or never committed.
-//! - Before either change, the affected members mark their stores as unreadable by releases that do not support the
-//!   version. A member that has reported support for a version therefore cannot restart with an older release.
+//! - The leader compares versions only after it has applied all entries up to the first entry of its own term, and its
+//!   proposal is valid for that term only. A change made by another leader is therefore either visible to this leader
+//!   or never committed.
+//! - Before a server is added or a version is finalized, the affected members mark their stores as unreadable by
+//!   releases that do not support the version. A member that has reported support for a version therefore cannot
+//!   restart with an older release.
 //!
 //! An unresponsive member blocks finalization.
 
@@ -42,12 +44,13 @@ const POLLS_PER_WINDOW: u32 = 60;
 /// Lower and upper bounds of the poll interval.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Time for a joining server to respond. It allows for the backoff after a recently failed dial.
+/// Timeout for a joining server to respond. It is long enough to wait out the reconnect backoff if a connection attempt
+/// to that server has recently failed.
 const JOIN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_CHECK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The release that this build emulates. Only the simulator and tests set it, so that they can run mixed-release
-/// clusters with the build that ships.
+/// The release that this build emulates. Only the simulator and tests choose another release, so that they can run
+/// mixed-release clusters using the production code.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Release {
@@ -116,7 +119,7 @@ impl Core {
     }
 
     /// Marks this server's store as unreadable by releases that do not support the given cluster version. Does nothing
-    /// if this release does not support it either.
+    /// if the running release does not support that version.
     pub async fn prepare_for_version(&self, version: ClusterVersion) -> io::Result<()> {
         if version <= FIRST_CLUSTER_VERSION || version > self.timing.release.max_cluster_version() {
             return Ok(());
@@ -244,8 +247,8 @@ impl Core {
         if self.cluster_version() >= version {
             return;
         }
-        // Poll once without marking the stores, so that no store becomes unreadable by older releases if finalization
-        // would fail anyway.
+        // Poll the members twice: first without marking their stores, then with marking. If finalization is going to
+        // fail, no store is then needlessly made unreadable by older releases.
         for ready_for in [FIRST_CLUSTER_VERSION, version] {
             if self
                 .max_common_version(ready_for)

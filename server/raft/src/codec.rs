@@ -3,13 +3,13 @@
 //! A store outlives the binary that wrote it, and servers of two releases form one cluster during an upgrade. The
 //! encoding is therefore written by hand rather than derived by a library, and it evolves by these rules:
 //!
-//! - An encoding is frozen once it is released. Its fields are positional, and none is ever added, removed or
+//! - An encoding is frozen once it is released. Its fields are positional, and no field is ever added, removed or
 //!   reordered. `tests/data/releases` contains the bytes that each release wrote, and a test compares against them.
 //! - A later release extends a record by appending protobuf fields after the frozen part. An older release decodes the
 //!   frozen part and ignores the rest.
-//! - An older release does not preserve unknown fields. Where that matters (log entries, the replicated state), a new
-//!   field is written only from the [cluster version](trireme_state::cluster_version) at which all members support it.
-//!   The same applies to new variants.
+//! - An older release does not preserve unknown fields. In log entries and the replicated state, no field may be lost,
+//!   so a new field is written only once the [cluster version](trireme_state::cluster_version) guarantees that all
+//!   members support the field. The same applies to new variants.
 //! - A message is carried in the `data` field of a protobuf envelope, and is extended by adding fields to that
 //!   envelope.
 //!
@@ -232,7 +232,8 @@ impl<T: Codec, U: Codec> Codec for (T, U) {
 /// Reads a length-prefixed list.
 fn take_list<T: Codec, L: FromIterator<T>>(from: &mut &[u8]) -> Result<L, DecodeError> {
     let length = u64::take(from)?;
-    // The length is untrusted, so nothing is preallocated. An overstated length fails at the end of the input.
+    // The length is untrusted, so do not preallocate. If the length is too large, decoding fails when it reaches the
+    // end of the input.
     (0..length).map(|_| T::take(from)).collect()
 }
 

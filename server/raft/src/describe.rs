@@ -1,7 +1,8 @@
-//! Messages for tonic and openraft errors.
+//! Human-readable messages for tonic and openraft errors.
 //!
-//! The `Display` output of these errors embeds `Debug` output: a `tonic::Status` prints its source that way, and openraft
-//! prints members and log IDs that way. Format them with this module before they reach a client or a log.
+//! The `Display` output of these errors embeds `Debug` output: a `tonic::Status` uses `Debug` for its source, and
+//! openraft uses `Debug` for members and log IDs. Format these errors with this module before they reach a client or a
+//! log.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -13,7 +14,8 @@ use openraft::errors::{
 
 use crate::entry::Types;
 
-/// Returns the message of a gRPC status, followed by each cause that it does not already contain.
+/// Returns the message of a gRPC status, followed by each underlying cause whose text is not already part of the
+/// message.
 pub fn status(status: &tonic::Status) -> String {
     let mut text = match status.message() {
         "" => status.code().description().to_owned(),

@@ -18,11 +18,12 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> PeerStream for T {}
 pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn PeerStream>>> + Send>>;
 
 pub trait Dial: Send + Sync + 'static {
-    /// Connects to a server's peer address. The caller runs it in a separate task, with a timeout.
+    /// Connects to a server's peer address. The caller runs the returned future in a separate task, with a timeout.
     fn dial(&self, id: u64, member: &Member) -> Dialing;
 }
 
-/// Adds a read buffer below TLS. TLS reads 4 KiB at a time, but a batch of log entries is about ten times that size.
+/// Adds a read buffer between the socket and the TLS layer to reduce the number of system calls. The TLS layer reads 4
+/// KiB at a time, but a batch of log entries is about ten times that size.
 pub(crate) fn buffered(tcp: TcpStream) -> BufReader<TcpStream> {
     BufReader::with_capacity(64 << 10, tcp)
 }

@@ -1,10 +1,11 @@
 //! Disk space monitoring: writes are rejected while there is still enough space to stop cleanly.
 //!
-//! A failed write would stop the replica, so two thresholds prevent it. Below [`RESERVE_BYTES`], a replica reports that
-//! it is low on space. A leader in that state transfers leadership (`leader_transfer.rs`), and rejects proposals if the
-//! remaining members are not a quorum. Below [`CRITICAL_BYTES`], a replica also stops accepting entries from the
-//! leader, and fails requests that would wait for them. Votes are tiny and still fit. Reads continue throughout, on
-//! other servers if this replica is behind.
+//! A failed disk write would stop the replica, so two thresholds keep the disk from filling up. Below
+//! [`RESERVE_BYTES`], a replica reports that it is low on space. A leader in that state transfers leadership
+//! (`leader_transfer.rs`), and rejects proposals if the members that still have space are not a quorum. Below
+//! [`CRITICAL_BYTES`], a replica also stops accepting entries from the leader, and fails requests that would wait for
+//! those entries. Votes are small enough to be written even then. Reads continue throughout; if this replica has fallen
+//! behind, other servers serve them.
 
 use std::io;
 use std::sync::Arc;
@@ -14,10 +15,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Free space below which proposals are rejected. It covers all memtables, a WAL at its size limit and the output of a
-/// compaction.
+/// The free space threshold below which proposals are rejected. It leaves room for flushing all memtables, a WAL at its
+/// size limit, and the output of a compaction.
 pub const RESERVE_BYTES: u64 = 64 << 20;
-/// Free space below which log entries are rejected. It covers the data that is already in memory, and votes.
+/// The free space threshold below which log entries are rejected. It leaves room for writing votes and the data that is
+/// already in memory.
 pub const CRITICAL_BYTES: u64 = 24 << 20;
 /// Interval between free space checks. It is short enough that a fast disk cannot use up the reserve between two
 /// checks.

@@ -9,14 +9,15 @@ use trireme_state::{Event, KeyValue, OperationResult, Reply, Txn};
 
 use crate::error::ProposeError;
 
-/// Encrypts the values written through a replica and decrypts those read from it. It must be able to decrypt values
-/// that were encrypted on any server.
+/// Encrypts the values that are written through a replica, and decrypts the values that are read from it. An
+/// implementation must be able to decrypt values that were encrypted on any server.
 pub trait Encryption: Send + Sync + 'static {
     /// Returns true if the transaction writes a value that must be encrypted.
     fn applies_to(&self, txn: &Txn) -> bool;
 
-    /// Returns the transaction with its values encrypted, as it is stored in the log. This may add preconditions; a
-    /// transaction that fails because of one succeeds when it is retried.
+    /// Returns the transaction with its values encrypted, in the form in which it is stored in the log. Encryption may
+    /// add preconditions to the transaction. If the transaction fails because of such an added precondition, retrying
+    /// it succeeds.
     fn encrypt(&self, txn: Txn) -> BoxFuture<'_, Result<Txn, ProposeError>>;
 
     /// Returns the plaintext of a value, or `None` if the value is not encrypted or cannot be decrypted.

@@ -2,12 +2,13 @@
 //!
 //! A replica calls the engine from async tasks, so no method may block on the disk for long. Reads and writes are
 //! expected to be served from memory, and slow operations (sync, checkpoint, snapshot install) take a callback.
-//! [`rocks`](crate::rocks) is the production engine. The simulator supplies its own, which decides what survives a
-//! crash.
+//! [`rocks`](crate::rocks) is the production engine. The simulator supplies its own engine, which decides which writes
+//! survive a simulated crash.
 //!
-//! Crash semantics: a prefix of the writes that are not yet durable survives, in submission order, and the rest is
-//! lost. Each batch is atomic. Applied state is therefore never on disk without the log entries that produced it, even
-//! if the entries were committed by other members while this disk was slow.
+//! Crash semantics: of the writes that are not yet durable, a prefix in submission order survives, and the rest is
+//! lost. Each batch is atomic. Log entries are submitted before the state changes that result from applying them, so
+//! applied state is never on disk without its log entries. This holds even if the local disk was slow and the entries
+//! were committed by other members alone.
 
 use std::any::Any;
 use std::io;
@@ -64,12 +65,12 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns the last key of the column and its value.
     fn last(&self, column: Column) -> io::Result<Option<(Bytes, Bytes)>>;
 
-    /// Writes a batch atomically, ordered after all queued batches. The batch is readable when this returns, but
-    /// becomes durable only together with a later `persist`.
+    /// Writes a batch atomically, ordered after all queued batches. The batch is readable as soon as this method
+    /// returns, but is only guaranteed to be durable once a later `persist` call completes.
     fn write(&self, batch: Vec<Write>) -> io::Result<()>;
 
-    /// Queues a batch after the earlier ones, and calls `done` when it is durable and readable. Concurrent batches
-    /// share one sync (group commit).
+    /// Queues a batch after all earlier batches, and calls `done` when the batch is durable and readable. Concurrent
+    /// batches share one fsync (group commit).
     fn persist(&self, batch: Vec<Write>, done: Done);
 
     /// Calls `read` with a consistent, immutable view of the state column.
@@ -84,16 +85,16 @@ pub trait Engine: Send + Sync + 'static {
     /// Starts receiving a checkpoint from another replica.
     fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>>;
 
-    /// Atomically and durably replaces the state column with the checkpoint's, and applies the writes in `with` to the
-    /// other columns. Then makes the checkpoint the current one.
+    /// Atomically and durably replaces the state column with the state column of `checkpoint`, and applies the writes
+    /// in `with` to the other columns. `checkpoint` then becomes the current checkpoint.
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done);
 
     /// Durably and irreversibly marks the store as unreadable by releases that do not support the given cluster
     /// version.
     fn require_cluster_version(&self, version: ClusterVersion, done: Done);
 
-    /// Closes the store cleanly; no writes may follow. The next open either finds all data intact or reports that some
-    /// is missing.
+    /// Closes the store cleanly; no writes may follow. When the store is next opened, either all data is intact, or
+    /// opening reports that data is missing.
     fn close(&self, done: Done);
 
     /// Returns the free disk space in bytes.

@@ -8,15 +8,15 @@ pub enum ProposeError {
     /// No leader was found before the timeout. The command was not proposed.
     #[error("no leader: {0}")]
     NoLeader(String),
-    /// Free disk space is below the reserve on the leader, or on so many members that no quorum remains. The command
-    /// was not proposed.
+    /// Free disk space is below the reserve, either on the leader or on so many members that the others do not form a
+    /// quorum. The command was not proposed.
     #[error("disk full: {0}")]
     DiskFull(String),
     /// The command exceeds the maximum size of a log entry. It was not proposed.
     #[error("command of {bytes} bytes is larger than the limit of {limit}")]
     TooLarge { bytes: usize, limit: usize },
-    /// The command requires a higher cluster version than the finalized one, so a member might be unable to apply it.
-    /// It was not proposed.
+    /// The command requires a cluster version higher than the finalized cluster version, so some member might be unable
+    /// to apply the command. The command was not proposed.
     #[error(
         "the command requires cluster version {needed}, but the cluster version is {agreed}; run `trireme status` \
          to see which servers block the upgrade"

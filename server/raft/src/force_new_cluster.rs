@@ -28,7 +28,8 @@ const BATCH_BYTES: usize = 4 << 20;
 #[derive(Clone, Debug)]
 pub struct Survivor {
     pub revision: Revision,
-    /// Number of log entries that were not applied. Some may never have been acknowledged to a client.
+    /// Number of log entries that have not been applied yet. Some of these writes may never have been acknowledged to a
+    /// client.
     pub unapplied: u64,
     pub members: BTreeMap<u64, Member>,
 }
@@ -92,7 +93,8 @@ pub fn inspect(directory: &Path, owner: &Owner) -> io::Result<Survivor> {
     Ok(survivor)
 }
 
-/// Applies the whole log and makes `member`, the owner of the store, the only member of its cluster.
+/// Applies the whole log, and then makes `member` the only member of the cluster. `member` must be the server that owns
+/// the store.
 pub fn force_new_cluster(directory: &Path, owner: &Owner, member: Member) -> io::Result<Survivor> {
     let engine = Arc::new(RocksEngine::open(directory, owner)?);
     let (log, mut machine) = open(&engine)?;
@@ -140,8 +142,8 @@ fn survivor(
     })
 }
 
-/// Bumps the revision, discards the history before it, writes a single-member configuration and empties the log, which
-/// then continues after `last`.
+/// Resets the store to a single-member cluster: bumps the revision, discards the history before the new revision,
+/// writes a single-member configuration, and empties the log. New log entries are appended after the log ID `last`.
 fn reset_to_single_member(
     engine: &RocksEngine,
     id: u64,

@@ -1,7 +1,8 @@
 //! Proposal forwarding: a follower sends its proposals to the leader, several per RPC.
 //!
-//! An RPC costs both servers more than applying a command does, and commands that arrive together share one append and
-//! one sync. Each proposal remains a separate log entry with its own response. A lone proposal is sent without delay.
+//! Batching helps for two reasons: an RPC costs both servers more than applying a command does, and commands that reach
+//! the leader together share one log append and one fsync. Each proposal remains a separate log entry with its own
+//! response. A single proposal is sent without delay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use trireme_proto::raft::{Payload, Payloads};
 use crate::batch_delay::Batcher;
 use crate::link::Link;
 
-/// Maximum number of proposals per RPC. Each response may contain a replaced object, and this many objects of the
-/// maximum size fit in one message.
+/// Maximum number of proposals per RPC. The response to each proposal may contain the object that it replaced. The
+/// limit ensures that the RPC's response fits in one message even if all of those objects have the maximum size.
 const MAX_BATCH_PROPOSALS: usize = 32;
 /// No more proposals are added to an RPC once it has reached this size.
 const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -54,7 +55,8 @@ impl ForwardQueue {
             message,
             responder: reply,
         };
-        // After shutdown the send fails and drops the response sender, which fails the wait below.
+        // Ignore a send error. After shutdown, the failed send drops the response sender, so awaiting `response` below
+        // returns an error.
         self.queue.send(pending).await.ok();
         response
             .await
@@ -109,7 +111,8 @@ async fn call(leader: &Arc<Link>, batch: Vec<PendingProposal>) {
         let responses: Option<Vec<ForwardResult>> =
             match leader.client().propose_all(Payloads { all }).await {
                 Ok(responses) => Some(responses.into_inner().all.into_iter().map(Ok).collect()),
-                // The leader runs the first release, which has no batch RPC. Fall back to one RPC per proposal.
+                // The leader runs Trireme's first release, which does not implement the batch RPC. Fall back to one RPC
+                // per proposal.
                 Err(status) if status.code() == Code::Unimplemented => None,
                 Err(status) => Some(vec![Err(status); batch.len()]),
             };

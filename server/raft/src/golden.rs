@@ -57,7 +57,8 @@ fn vote(committed: bool) -> Vote {
     }
 }
 
-/// Returns a joint configuration that adds server 2 as a voter, with one learner.
+/// Returns a joint consensus configuration in which server 2 is being added as a voter. The configuration also has one
+/// learner.
 fn membership() -> Membership {
     let member = |name: &str, host: u8| Member {
         name: name.into(),
@@ -354,7 +355,8 @@ fn version_2_samples() -> Vec<Sample> {
     ]
 }
 
-/// Checks that the samples encode to the recorded bytes, and that those survive decoding and encoding.
+/// Checks that the samples encode to the recorded bytes, and that decoding and re-encoding the recorded bytes leaves
+/// them unchanged.
 fn assert_recorded(samples: Vec<Sample>, recording: &str) {
     let lines = recording.lines().filter(|line| !line.starts_with('#'));
     let recorded: BTreeMap<&str, &str> = lines.map(|line| line.split_once(": ").unwrap()).collect();

@@ -1,11 +1,12 @@
 //! The leader's heartbeat stream to one peer.
 //!
-//! All heartbeats share one gRPC stream, because a stream for each would be most of the work of an idle leader. The stream
-//! outlives a heartbeat that times out, and the first heartbeat is sent together with the request headers. A heartbeat
-//! therefore costs one round trip, also after a pause or a reconnect.
+//! All heartbeats share one gRPC stream, because opening a stream per heartbeat would account for most of an idle
+//! leader's work. The stream stays open when a heartbeat times out, and the first heartbeat is sent together with the
+//! request headers. A heartbeat therefore takes only one round trip, even after a pause or a reconnect.
 //!
-//! A response confirms leadership for linearizable reads, so it must never be attributed to a heartbeat that was created
-//! after its request was sent. The peer responds once to each request, in order; late responses are counted and discarded.
+//! A response confirms leadership for linearizable reads, so a late response to an earlier heartbeat must never be
+//! mistaken for the response to a newer heartbeat. The peer responds exactly once to each request, in order. Counting
+//! the unanswered requests therefore identifies late responses, which are discarded.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +24,8 @@ use crate::entry::Types;
 use crate::link::Link;
 use crate::message::parse;
 
-/// A stream with this many unanswered heartbeats, about 4 s at the default interval, is replaced.
+/// A stream is replaced once it has this many unanswered heartbeats, which takes about 4 s at the default heartbeat
+/// interval.
 const MAX_UNANSWERED: usize = 64;
 
 pub struct Heartbeats {
@@ -82,7 +84,7 @@ impl Stream {
                 "the peer does not respond to heartbeats",
             ));
         }
-        // If the call has failed, the response stream returns the cause.
+        // Ignore a send error: if the RPC has failed, the response stream returns the cause.
         self.requests.try_send(request.clone()).ok();
         self.unanswered += 1;
         Ok(())

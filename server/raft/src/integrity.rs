@@ -1,8 +1,8 @@
-//! Integrity check: verifies that a store is in a state that a server could have left behind, including by a crash at
-//! any point.
+//! Integrity check: verifies that a store is in a state that could result from normal operation or from a crash at any
+//! point.
 //!
-//! Writes have a total order, and a crash preserves a prefix of them. A vote therefore precedes any entries, the log
-//! has no gaps, and the state machine is not behind the purged part of the log.
+//! Writes have a total order, and a crash preserves a prefix of them. In a valid store, a vote therefore precedes any
+//! entries, the log has no gaps, and the state machine has applied every entry that was purged from the log.
 
 use std::io;
 
@@ -64,7 +64,7 @@ pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
         return Err(damaged(format!("log entry {index} is missing")));
     }
     let last = next.checked_sub(1);
-    // The first entry of a new cluster, its membership, is written before any vote.
+    // Entry 0 is an exception: it holds a new cluster's initial membership, and is written before any vote.
     if vote.is_none() && last.max(applied) > Some(0) {
         return Err(damaged("the store has log entries but no vote".to_owned()));
     }

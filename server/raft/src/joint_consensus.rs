@@ -1,8 +1,9 @@
-//! Completes a membership change that is stuck in joint consensus because its leader failed between the two steps.
+//! Completes a membership change that is stuck in joint consensus. A change has two steps, entering and leaving joint
+//! consensus, and gets stuck if the leader fails between them.
 //!
-//! Joint consensus requires a quorum of both the old and the new voters. If a third server has just been promoted, for
-//! example, the cluster cannot tolerate the loss of either of the other two. The current leader therefore performs the
-//! second step.
+//! Joint consensus requires a quorum of both the old and the new voters, which reduces fault tolerance. For example,
+//! while a third server is being promoted, the cluster cannot tolerate the loss of either of the other two servers. The
+//! current leader therefore performs the second step.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::describe;
 use crate::entry::LogId;
 use crate::replica::Core;
 
-/// A joint configuration that is unchanged at two consecutive polls is considered abandoned.
+/// Interval between membership checks. A joint configuration that is unchanged at two consecutive checks is considered
+/// abandoned.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Core {
@@ -36,7 +38,8 @@ impl Core {
             let is_leader = leadership.borrow_and_update().is_leader;
             let joint_id = self.joint_config_id().filter(|_| is_leader);
             if joint_id.is_some() && joint_id == previous {
-                // An empty change leaves joint consensus for the voter set that is already the target.
+                // Submit an empty change. It makes openraft exit joint consensus and switch to the new voter set of the
+                // interrupted change.
                 let second_step = ChangeMembers::AddVoterIds(BTreeSet::new());
                 match self.raft.change_membership(second_step, false).await {
                     Ok(_) => tracing::info!("completed an interrupted membership change"),

@@ -15,8 +15,8 @@ use crate::replica::Core;
 const TRANSFER_DELAY: Duration = Duration::from_millis(500);
 
 impl Core {
-    /// Returns the transfer target of a leader whose disk is full: the most up-to-date voter with free space, provided
-    /// that such voters form a quorum.
+    /// If this server is the leader and its disk is full, returns the server to transfer leadership to: the most
+    /// up-to-date voter that has free space. Returns `None` if the voters with free space do not form a quorum.
     pub fn transfer_target(&self) -> Option<u64> {
         if !self.space.low() || !self.leadership.borrow().is_leader {
             return None;

@@ -1,7 +1,7 @@
 //! Raft replica of the cluster state, built on openraft with an injected storage engine and network.
 //!
-//! Any server may [`propose`](Replica::propose) a [`Command`](trireme_state::Command). A replica provides the replies,
-//! reads at a revision, [`Watch`]es and the current leader.
+//! Any server may [`propose`](Replica::propose) a [`Command`](trireme_state::Command). A replica provides the replies
+//! to commands, reads at a revision, [`Watch`]es and the identity of the current leader.
 //!
 //! Guarantees:
 //! - An acknowledged command is durable on a quorum, and applied on the server that proposed it.
@@ -11,8 +11,8 @@
 //! - When the disk is almost full, writes are rejected before any data can be damaged. Reads continue.
 //! - Values that an [`Encryption`] encrypts on write are stored encrypted on every replica, and decrypted on read.
 //!
-//! Storage is an [`Engine`](engine::Engine): either [`RocksEngine`](rocks::RocksEngine) or the simulator's. Outgoing
-//! connections come from a [`Dial`](dial::Dial), and incoming ones from the listener that the
+//! Storage is an [`Engine`](engine::Engine): either [`RocksEngine`](rocks::RocksEngine) or the simulator's engine.
+//! Outgoing connections come from a [`Dial`](dial::Dial). Incoming connections come from the listener that the
 //! [`service`](Replica::service) is mounted on. No task blocks on the disk, and only the engine starts threads.
 //!
 //! Out of scope: the meaning of keys, TLS identities, and deciding when to change the membership or to compact.

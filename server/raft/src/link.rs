@@ -28,7 +28,8 @@ use crate::timing::Timing;
 const INITIAL_DIAL_BACKOFF_MS: u64 = 25;
 /// Maximum dial backoff. A peer that recovers is reconnected within this time.
 const MAX_DIAL_BACKOFF_MS: u64 = 800;
-/// Number of consecutive dial failures, about one second's worth, before the peer is logged as unreachable.
+/// Number of consecutive dial failures after which the peer is logged as unreachable. This many failures take about one
+/// second.
 const FAILURES_BEFORE_WARNING: u32 = 4;
 /// Maximum size of a message between servers. It must fit a batch of entries, one of which may be very large.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
@@ -47,12 +48,13 @@ impl fmt::Display for NotSent {
 
 impl Error for NotSent {}
 
-/// Request header with the ID of the intended recipient. A different server may listen at the same address, for example
-/// one that rejoined with a wiped disk and a new ID that the sender does not know yet. If it responded in place of its
-/// predecessor, it could contradict that server's votes and acknowledgements.
+/// The request header that holds the ID of the intended recipient. A different server may be listening at the
+/// recipient's address, for example a server that rejoined with a wiped disk and a new ID that the sender does not know
+/// yet. If the new server responded in place of the old server, it could contradict the old server's votes and
+/// acknowledgements.
 pub const SERVER_ID_HEADER: &str = "trireme-server-id";
-/// Request header with the cluster version of the message encoding; see [`codec`](crate::codec). The default is version
-/// 1, which all messages of this release use.
+/// The request header that holds the cluster version whose encoding the message uses; see [`codec`](crate::codec). A
+/// missing header means version 1, which all messages of this release use.
 pub const ENCODING_VERSION_HEADER: &str = "trireme-level";
 /// Status code for rejecting a request that is addressed to another server, or that uses the encoding of a later
 /// release.

@@ -24,10 +24,11 @@ pub const PURGED: &[u8] = b"purged";
 
 /// Size limit of the cache for entries that are already durable. It holds a few seconds of writes.
 const MAX_CACHED_BYTES: usize = 4 << 20;
-/// Limit on the number of cached entries, because small entries use more memory than their size suggests.
+/// Limit on the number of cached entries. The byte limit alone is not enough, because it does not count the per-entry
+/// overhead, which dominates for small entries.
 const MAX_CACHED_ENTRIES: usize = 4096;
-/// Limit on the bytes waiting to be written. Appends block above it, so that a slow disk cannot cause unbounded memory
-/// use. It equals about one second of replication traffic on a very fast network.
+/// Limit on the bytes waiting to be written to disk. Above this limit, appends block, so that a slow disk cannot cause
+/// unbounded memory use. The limit equals about one second of replication traffic on a very fast network.
 const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 /// Maximum size of the entries in one message to a follower, unless a single entry is larger.
 const MAX_READ_BYTES: usize = 1 << 20;
@@ -201,7 +202,8 @@ impl LogStore {
                     }
                     break;
                 }
-                // The cache may advance after the lock is released, but evicted entries remain on disk.
+                // Entries may be evicted from the cache after the lock is released. This is safe, because evicted
+                // entries can still be read from disk.
                 first.min(end)
             };
             let mut decode_error = None;
@@ -363,8 +365,8 @@ impl RaftLogStorage<Types> for LogStore {
             column: Column::Log,
             key: key(index),
         };
-        // Wait for the deletion, so that a replacement entry is never applied while the conflicting one is still on
-        // disk.
+        // Wait until the deletion is durable, so that a replacement entry is never applied while the conflicting entry
+        // that it replaces is still on disk.
         self.persist((from..=last.index).map(delete).collect())
             .await?;
         let mut shared = self.shared();
@@ -394,8 +396,8 @@ impl RaftLogStorage<Types> for LogStore {
                 end: key(log_id.index + 1),
             },
         ];
-        // There is no need to wait. Entries that reappear after a crash are purged again, and a disk failure stops the
-        // replica at its next append.
+        // There is no need to wait for the purge to become durable. Entries that reappear after a crash are purged
+        // again, and a disk failure stops the replica at its next append.
         self.engine.persist(
             batch,
             Box::new(|result| {

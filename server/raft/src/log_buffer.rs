@@ -200,8 +200,9 @@ async fn failed_write_is_reported_and_releases_backpressure() {
     append(&mut log, 64..65).await;
 }
 
-/// A leader can apply entries that only its followers have synced. If they were not written first, a crash would leave
-/// its state ahead of its log.
+/// A leader can apply entries that its followers have synced before the leader has written them itself. The engine must
+/// write those queued entries before the resulting state changes. Otherwise a crash would leave the leader's state
+/// ahead of its log.
 #[test]
 fn queued_writes_precede_unsynced_writes() {
     let directory = TempDir::new().unwrap();

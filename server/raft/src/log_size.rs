@@ -13,7 +13,8 @@ struct Mark {
     total_bytes: u64,
 }
 
-/// Approximate size of the log, as a list of marks spaced a fraction of the size limit apart.
+/// Tracks the approximate size of the log. The log is divided into segments, each a fixed fraction of the size limit,
+/// and a [`Mark`] records the end of each segment.
 #[derive(Default)]
 pub struct LogSize {
     marks: VecDeque<Mark>,
@@ -98,7 +99,7 @@ mod tests {
         for index in 1..=100 {
             size.append(index, 10);
         }
-        // 1000 bytes, of which the last 320 begin after entry 68.
+        // The log holds 1000 bytes. Purging up to entry 68 leaves the last 320 bytes.
         assert_eq!(size.excess(320), Some(68));
         size.purge(68);
         assert_eq!(size.excess(320), None);

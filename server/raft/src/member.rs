@@ -81,8 +81,8 @@ pub struct ReplicaStatus {
     pub matched: BTreeMap<u64, u64>,
 }
 
-/// A scheduled cluster version finalization. It happens only if every member responds at that time and still supports
-/// the version.
+/// A scheduled cluster version finalization. The finalization happens only if, at the scheduled time, every member
+/// responds and still supports the version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Finalization {
     pub version: ClusterVersion,

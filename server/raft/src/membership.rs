@@ -58,7 +58,8 @@ impl Core {
         self.change(ChangeMessage::TransferLeader { to }).await
     }
 
-    /// Performs a change through the leader. If there is no leader, waits for one as [`propose`](Core::propose) does.
+    /// Performs a membership change through the leader. If there is no leader, waits for a leader to be elected, as
+    /// [`propose`](Core::propose) does.
     async fn change(self: &Arc<Self>, message: ChangeMessage) -> Result<(), MembershipError> {
         let deadline = Instant::now() + self.timing.propose();
         loop {
@@ -158,7 +159,8 @@ impl Core {
             .change_membership(ChangeMembers::SetNodes(nodes), true)
             .await;
         if changed.is_ok() && id != self.id {
-            // openraft keeps using its existing links, so update their addresses.
+            // openraft keeps using the existing links to this member. Looking a link up with the new `member` updates
+            // its address.
             for purpose in [Purpose::Log, Purpose::Snapshot] {
                 self.links.get(id, &member, purpose);
             }
@@ -239,7 +241,7 @@ pub fn change_response<T>(result: Result<T, ChangeError>) -> ChangeResponse {
                 leader: to.leader_id,
             }
         }
-        // The change was only valid for an earlier term in which this server was the leader.
+        // The change was conditional on the term in which it was prepared, and that term has ended.
         Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {
             ChangeResponse::NotLeader { leader: None }
         }

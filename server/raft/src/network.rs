@@ -85,7 +85,7 @@ pub struct PeerNetwork {
     link: Arc<Link>,
     applied: Arc<Applied>,
     timing: Timing,
-    /// Set in the client that openraft uses for heartbeats only.
+    /// The heartbeat stream. It is set only in the client that openraft creates specifically for heartbeats.
     heartbeats: Option<Heartbeats>,
 }
 
@@ -131,9 +131,9 @@ impl PeerNetwork {
     }
 }
 
-/// Delays a request that has no entries and only advances the commit index by one task yield, so that the response to
-/// the proposing client is sent first. If another request with the same commit index has arrived by then, that request
-/// is sent instead.
+/// Delays commit-only requests (which carry no entries and only advance the commit index) by yielding to the scheduler
+/// once, so that the response to the proposing client is sent first. If another request with the same vote and previous
+/// log ID arrives during the yield, that request is sent instead.
 fn defer_commit_updates<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
@@ -203,8 +203,9 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         async move {
-            // openraft's backoff sleeps inside this stream, so poll it before connecting. Otherwise a failed connection
-            // would skip the backoff and the caller would spin.
+            // openraft implements its retry backoff by sleeping inside the `input` stream, so poll the stream before
+            // connecting. Otherwise a failed connection attempt would skip the backoff, and the caller would retry in a
+            // busy loop.
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
@@ -261,7 +262,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         };
         let first = SnapshotChunk {
             header: encode(&header),
-            // A snapshot's cluster version is never higher than that of the applied state.
+            // Send the cluster version of the applied state, which is an upper bound on the snapshot's cluster version.
             level: self.applied.progress().cluster_version,
             ..SnapshotChunk::default()
         };
@@ -271,8 +272,8 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         let mut client = self.link.client();
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let installing = async move {
-            // Neither future can hang when the other fails: a broken connection closes the chunk channel, and a failed
-            // sender ends the request stream.
+            // Neither future can hang when the other fails. If the connection breaks, the chunk channel closes, which
+            // stops `sending`. If `sending` fails, the request stream ends, which completes the RPC.
             let (sent, response) = tokio::join!(sending, client.install_snapshot(stream));
             let response = response.map_err(rpc_error)?.into_inner();
             sent.map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;

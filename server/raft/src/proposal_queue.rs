@@ -1,8 +1,8 @@
 //! The leader's proposal queue, which submits proposals to openraft in batches.
 //!
-//! If each task submitted its own proposal, openraft would run after each one and write, replicate and sync it
-//! separately, even when others are ready. Instead, one task submits them in [batches](crate::batch_delay), and
-//! openraft merges each batch.
+//! If each task submitted its own proposal, openraft would run after each submission, and would write, replicate and
+//! sync every proposal separately even when more proposals are ready. Instead, a single task submits the proposals in
+//! [batches](crate::batch_delay), and openraft handles each batch as a unit.
 
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;

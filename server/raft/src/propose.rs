@@ -21,11 +21,11 @@ use crate::replica::Core;
 /// Maximum size of a log entry. The largest Kubernetes object is 1.5 MiB, and a transaction of many smaller objects
 /// also fits.
 pub const MAX_COMMAND_BYTES: usize = 8 << 20;
-/// Interval between attempts while there is no leader and the leadership does not change.
+/// Interval between retries while there is no leader. A leadership change triggers a retry immediately.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Time to wait for a leader once the quorum is known to be lost. The request then fails, so clients neither block for
-/// long nor retry in a tight loop.
+/// Time to wait for a leader once the quorum is known to be lost. After this time the request fails. The wait is short
+/// so that clients do not block for long, but not zero so that they do not retry in a tight loop.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Outcome of one attempt.
@@ -54,7 +54,8 @@ impl Core {
         loop {
             match self.try_propose(&encoded.0, deadline).await? {
                 Attempt::Done((index, reply)) => {
-                    // The command is already committed. A timeout here only delays its visibility on this replica.
+                    // The command is already committed, so report success even if this wait times out. A timeout only
+                    // means that the write becomes visible on this replica later.
                     self.wait_applied(index, deadline).await;
                     return Ok(reply);
                 }
@@ -67,14 +68,15 @@ impl Core {
         }
     }
 
-    /// Rejects a command that requires a higher cluster version than the finalized one. The cluster version never
+    /// Rejects a command that requires a cluster version higher than the finalized version. The cluster version never
     /// decreases, so a check that passes against this replica's state stays valid.
     async fn check_cluster_version(
         self: &Arc<Self>,
         needed: ClusterVersion,
     ) -> Result<(), ProposeError> {
         if needed > self.cluster_version() {
-            // The version may already be finalized and this replica may be lagging.
+            // The required version may already be finalized, with this replica lagging behind. Catch up before
+            // rejecting the command.
             self.read_barrier().await.ok();
         }
         match self.cluster_version() {
@@ -93,7 +95,7 @@ impl Core {
         }
     }
 
-    /// Returns the reason if this replica has stopped and will never learn of a leader.
+    /// If this replica has stopped, and will therefore never learn of a leader, returns the reason.
     fn stop_reason(&self) -> Option<&'static str> {
         if self.stop.is_cancelled() {
             return Some("shutting down");
@@ -270,8 +272,8 @@ impl Core {
         let core = self.clone();
         let confirm = move || {
             let core = core.clone();
-            // A confirmation round serves all reads that wait for it, so it gets its own deadline rather than that of
-            // the first read.
+            // One leadership confirmation round serves all reads that are waiting for it. The round therefore gets its
+            // own deadline, instead of inheriting the deadline of the first read.
             async move { core.confirm(Instant::now() + core.timing.read()).await }
         };
         let waiting = self.read_index_batcher.wait(&self.tasks, confirm);
@@ -331,8 +333,8 @@ impl Core {
             return ReadIndexResponse::NotLeader { leader: None };
         };
         let mut client = self.links.get(leader, &member, Purpose::Log).client();
-        // Limit the wait, so that the read is retried on the new leader if this one has failed. A failed leader is
-        // replaced well within this time.
+        // Limit the wait, so that the read is retried on a new leader if the current leader has failed. A new leader is
+        // elected well within this time.
         let limit = deadline.min(Instant::now() + 2 * self.timing.election());
         match tokio::time::timeout_at(limit, client.read_index(Payload::default())).await {
             Ok(Ok(response)) => {

@@ -1,7 +1,8 @@
-//! Checks that a membership change keeps a working quorum, like etcd's learner promotion and strict reconfiguration checks.
+//! Checks that a membership change keeps a working quorum, like etcd's learner promotion and strict reconfiguration
+//! checks.
 //!
-//! A new voter set takes effect as soon as it is appended to the log. If it has no quorum, nothing can be committed
-//! afterwards, including the change that would undo it.
+//! A new voter set takes effect as soon as it is appended to the log. If a quorum of the new voters is not available,
+//! nothing can be committed afterwards, not even a change that restores the old voter set.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -45,10 +46,11 @@ impl Core {
         Ok(check(&metrics))
     }
 
-    /// Waits until a learner can vote without stalling commits. The caller limits the wait.
+    /// Waits until a learner can become a voter without stalling commits. The caller must apply a timeout.
     ///
-    /// The learner catches up in rounds, each to the end of the log at the start of the round. It is ready when a round
-    /// takes less than an election (Ongaro's dissertation, section 4.2.1), and it has responded during that round.
+    /// The learner catches up in rounds. In each round, it replicates all entries that the log contained when the round
+    /// started. The learner is ready when a round takes less time than replacing a failed leader would (Ongaro's
+    /// dissertation, section 4.2.1), and the learner has responded during that round.
     pub async fn wait_until_caught_up(&self, id: u64) -> Result<(), ChangeResponse> {
         loop {
             let start = Instant::now();
@@ -56,7 +58,7 @@ impl Core {
             let is_finished = |metrics: &RaftMetrics<Types>| {
                 let mut learners = metrics.membership_config.membership().learner_ids();
                 let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
-                // A voter needs no promotion, and openraft rejects an unknown ID.
+                // Do not wait if `id` is not a learner: a voter needs no promotion, and openraft rejects an unknown ID.
                 !learners.any(|learner| learner == id)
                     || (matched.map(|it| it.index) >= target && responded_since(metrics, id, start))
             };
@@ -87,7 +89,8 @@ impl Core {
             if remaining - unresponsive.len() > remaining / 2 {
                 return Ok(());
             }
-            // Wait long enough for the leader to reconnect to a peer that has just restarted, then reject the removal.
+            // Reject the removal only after waiting long enough for the leader to reconnect to a peer that has just
+            // restarted.
             if start.elapsed() > self.timing.propose() / 4 {
                 let name = self.member(id).map_or(id.to_string(), |member| member.name);
                 let reason = format!(

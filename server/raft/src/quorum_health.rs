@@ -43,7 +43,8 @@ impl LeaderContact {
 }
 
 impl Core {
-    /// Returns the peers that have not responded to this leader for half of the proposal timeout, or not at all in its term.
+    /// Returns the peers that have not responded to this leader for half of the proposal timeout, or have not responded
+    /// at all in the current term.
     pub fn unresponsive_peers<'a, T: openraft::Instant + 'a>(
         &self,
         responses: impl Iterator<Item = (&'a u64, &'a Option<SerdeInstant<T>>)>,

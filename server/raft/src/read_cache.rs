@@ -1,7 +1,7 @@
-//! Cache for reads that many writes perform and few invalidate, such as a namespace and its quotas.
+//! Cache for data that is read while handling many writes but rarely changes, such as a namespace and its quotas.
 //!
-//! An entry is never staler than the store: the state machine announces the keys that it will write, and results that
-//! were read before that are dropped.
+//! A cache entry is never older than the store. Before each write, the state machine announces the keys that it will
+//! change, and results that were read before the announcement are dropped.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -92,7 +92,8 @@ impl ReadCache {
         }
     }
 
-    /// Clears the cache and disables it until the next write. Call it before a snapshot install replaces the store.
+    /// Clears the cache and disables it until the next write. Call this method before installing a snapshot, which
+    /// replaces the store's contents.
     pub fn suspend(&self) {
         *locked(&self.0) = Entries {
             announced: Revision::MAX,

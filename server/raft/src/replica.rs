@@ -40,8 +40,8 @@ use crate::state_machine::{StateMachine, await_callback};
 use crate::timing::Timing;
 use crate::watch::Watch;
 
-/// Time allowed for a replica whose disk is full to apply the entries that it already has. This is enough unless the
-/// disk is also slow.
+/// Time allowed for a replica whose disk is full to apply the entries that it has already received. This time is
+/// sufficient unless the disk is also slow.
 const APPLY_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// Where the replica keeps its data.
@@ -53,12 +53,12 @@ pub enum Storage {
 }
 
 pub struct ReplicaConfig {
-    /// The server ID. It must never be reused for another disk or a wiped one.
+    /// The server ID. An ID must never be reused with a different disk, or after the disk has been wiped.
     pub id: u64,
     pub storage: Storage,
     pub dial: Arc<dyn Dial>,
     pub timing: Timing,
-    /// Overrides the engine as the source of the free disk space.
+    /// If set, this function reports the free disk space instead of the storage engine.
     pub free_space: Option<FreeSpace>,
     /// The cluster ID, if known. Stores and peers of another cluster are rejected.
     pub cluster: Option<String>,
@@ -117,8 +117,8 @@ fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
         election_timeout_min: timing.election_min_ms,
         election_timeout_max: timing.election_max_ms,
         enable_pre_vote: Some(true),
-        // A restarted leader must win a new election. If it resumed its old term after losing unsynced entries, it
-        // could append a different entry at an index where the followers have already committed one.
+        // Require a restarted leader to win a new election. If it resumed its old term after losing unsynced entries,
+        // it could append a different entry at an index for which the followers have already committed an entry.
         enable_leader_restore: Some(timing.restores_leader()),
         max_payload_entries: 512,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_entries),
@@ -460,8 +460,9 @@ impl Replica {
     /// Waits until the replica stops working because its storage has failed, and returns the reason.
     pub fn failed(&self) -> BoxFuture<'_, String> {
         Box::pin(async move {
-            // The full metrics contain the reason but change with every heartbeat. Wait on the server metrics, which
-            // rarely change and are closed when Raft stops.
+            // The full metrics contain the failure reason, but change with every heartbeat, so watching them would
+            // cause constant wakeups. Watch the server metrics instead: they rarely change, and their channel is closed
+            // when Raft stops.
             let mut server_metrics = self.core.raft.server_metrics();
             while server_metrics.changed().await.is_ok() {
                 server_metrics.borrow_and_update();
@@ -524,8 +525,8 @@ impl Core {
         }
     }
 
-    /// Waits until this replica has stopped accepting entries because its disk is full, and has had time to apply those
-    /// that it already has.
+    /// Waits until this replica has stopped accepting entries because its disk is full, and has had time to apply the
+    /// entries that it had already received.
     async fn stalled_on_full_disk(&self) {
         loop {
             self.space.wait_until_critical().await;
@@ -574,8 +575,8 @@ impl Core {
         }
     }
 
-    /// Triggers snapshots and log purges based on the log's size in bytes. openraft does so based on the number of
-    /// entries only.
+    /// Triggers snapshots and log purges based on the log's size in bytes. openraft's own policy only considers the
+    /// number of entries.
     async fn limit_log_size(self: Arc<Self>, log: LogStore) {
         let mut bytes_at_last_snapshot = 0;
         loop {
@@ -584,7 +585,7 @@ impl Core {
                 () = log.log_grown() => {}
             }
             let (appended, excess) = log.size_and_purge_index();
-            // A truncation reduces the appended size.
+            // `appended` can decrease when the log is truncated, so keep the subtraction below from underflowing.
             bytes_at_last_snapshot = bytes_at_last_snapshot.min(appended);
             if appended - bytes_at_last_snapshot >= self.timing.log_bytes / 2 {
                 bytes_at_last_snapshot = appended;
@@ -592,7 +593,8 @@ impl Core {
                     return;
                 }
             }
-            // openraft purges only entries that a snapshot covers. The rest are purged after the log has grown further.
+            // openraft purges only entries that a snapshot covers. Any excess entries that remain are purged in a later
+            // iteration, after the log has grown further.
             if let Some(index) = excess
                 && self.raft.trigger().purge_log(index).await.is_err()
             {

@@ -46,9 +46,9 @@ const META: &str = "meta";
 /// Key that stores the name of the state column family. A snapshot install replaces that column family.
 const STATE_FAMILY_KEY: &[u8] = b"state_family";
 const STATE_PREFIX: &str = "state-";
-/// Prefix of an empty column family that records the store's cluster version for the first release, which does not read
-/// [`StoreMetadata`]. That release fails to open a column family with an unknown comparator, and prints the
-/// comparator's name.
+/// The name prefix of an empty column family that stops Trireme's first release from opening a store with a newer
+/// cluster version. That release does not read [`StoreMetadata`]. However, it fails to open a column family with an
+/// unknown comparator and prints the comparator's name, so the name is used to report the store's cluster version.
 const VERSION_FAMILY_PREFIX: &str = "level-";
 
 /// Minimum free disk space required to open a store.
@@ -64,14 +64,15 @@ pub struct RocksEngine {
 
 pub(crate) struct Inner {
     directory: PathBuf,
-    /// The sync marker. It is started only after the store has passed its checks, so that a rejected store stays
-    /// unchanged.
+    /// The sync marker, which records how much of the database has been synced. It is started only after the store has
+    /// passed its checks, so that a rejected store stays unchanged.
     sync_marker: OnceLock<SyncMarker>,
     database: Database,
     /// The lock on the database directory. It is declared after `database`, so it is released after the database is
     /// closed.
     _lock: Arc<Lock>,
-    /// Once set, all writes fail with this reason. A successful write after a failed one would leave a gap.
+    /// The reason why the store no longer accepts writes. Once it is set, all writes fail with this reason, because a
+    /// successful write after a failed write would leave a gap in the stored data.
     closed: RwLock<Option<String>>,
     owner: Owner,
     state_family: RwLock<String>,
@@ -79,7 +80,7 @@ pub(crate) struct Inner {
     current: Mutex<Option<Arc<RocksCheckpoint>>>,
 }
 
-/// The server that opens a store. A store that belongs to another server or cluster is rejected.
+/// The identity of the server that opens a store. A store that belongs to another server or cluster is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
     /// The server ID.
@@ -161,7 +162,8 @@ impl RocksEngine {
         if let Some(metadata) = &metadata {
             metadata.validate(owner, &path)?;
         }
-        // Hold the lock here as well, so that no other process can open the database during a rollback.
+        // RocksDB locks the database only while it is open. Hold a separate lock, so that no other process can open the
+        // database while a failed open is being rolled back.
         let lock = Arc::new(Lock::acquire(&path)?);
         let new = is_new(&path)?;
         if new && (owner.member || metadata.is_some()) {
@@ -254,8 +256,9 @@ impl RocksEngine {
             inner,
         };
         let bounds = check_integrity(&engine).map_err(damaged)?;
-        // Only an installed snapshot can put the state ahead of the log. The exception is the first release, which
-        // wrote no store metadata and could apply entries before writing them.
+        // The applied state can be ahead of the log only after a snapshot install. Stores from Trireme's first release
+        // are exempt from this check, because that release could apply entries before writing them to the log. Those
+        // stores have no metadata file.
         if has_metadata && never_installed && bounds.applied > bounds.last {
             return Err(damaged("the Raft log ends before the last applied entry"));
         }
@@ -289,7 +292,7 @@ fn descriptors(names: &[String], write_buffer_bytes: usize) -> Vec<ColumnFamilyD
     names.iter().map(descriptor).collect()
 }
 
-/// Returns the newest checkpoint. A damaged one is discarded, and later rebuilt from the state.
+/// Returns the newest checkpoint. A damaged checkpoint is discarded, and is later rebuilt from the state.
 fn newest_checkpoint(
     directory: &Path,
     purged: Option<u64>,
@@ -333,8 +336,8 @@ fn open_error(error: rocksdb::Error) -> io::Error {
     }
 }
 
-/// Returns the state column family that the meta column refers to, and drops the others, which are leftovers of an
-/// interrupted snapshot install.
+/// Returns the name of the active state column family, which is recorded in the meta column. Drops all other state
+/// column families, which are leftovers of an interrupted snapshot install.
 fn choose_state_family(
     database: &Database,
     names: &[String],
@@ -465,8 +468,8 @@ impl Inner {
         written
     }
 
-    /// Converts the error of a read. After a checksum mismatch every write fails, which stops the replica: it must not
-    /// vote or acknowledge entries with a store that has lost data.
+    /// Converts the error of a failed read. If the error is a checksum mismatch, also makes all later writes fail,
+    /// which stops the replica. A replica whose store has lost data must not vote or acknowledge entries.
     fn read_failed(&self, error: rocksdb::Error) -> io::Error {
         if error.kind() == rocksdb::ErrorKind::Corruption {
             let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
@@ -487,7 +490,8 @@ impl Inner {
         counter.map_err(|_| damaged("the sync counter is malformed"))
     }
 
-    /// Syncs the write-ahead log, which contains the group commit with this number, and records that in the sync marker.
+    /// Syncs the write-ahead log, which makes group commit number `counter` durable. Then records `counter` in the sync
+    /// marker.
     fn sync_commit(&self, counter: u64) -> io::Result<()> {
         self.sync_now()?;
         let marker = self.sync_marker.get();

@@ -36,8 +36,9 @@ impl RaftService {
 }
 
 impl RaftService {
-    /// Rejects a request that is addressed to another server that had this address, or that uses the encoding of a
-    /// later release. A request without a recipient header, from an older release, is accepted.
+    /// Rejects a request that uses the encoding of a later release, or that is addressed to a different server ID, such
+    /// as a server that previously had this address. Older releases send no recipient header, and their requests are
+    /// accepted.
     fn check_headers<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let encoding_version = request.metadata().get(ENCODING_VERSION_HEADER);
         let encoding_version = encoding_version.map(|version| {
@@ -182,8 +183,8 @@ impl Raft for RaftService {
                 .map_err(internal)?;
         }
         let snapshot = incoming.finish().and_then(snapshot).map_err(internal)?;
-        // A checkpoint whose files were truncated on the leader's disk opens as an earlier state. It must not be
-        // installed under the later log ID in the header.
+        // If a checkpoint's files were truncated on the leader's disk, the checkpoint still opens, but contains an
+        // earlier state. That state must not be installed under the later log ID that the header announces.
         if snapshot.meta.last_log_id != header.meta.last_log_id {
             let message =
                 "the received snapshot does not contain the state that the leader announced";
@@ -266,8 +267,9 @@ pub async fn serve_connection<S: PeerStream>(
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .initial_stream_window_size(4 << 20)
-        // The connection window covers the windows of all 200 streams that hyper allows, so that appends and snapshots
-        // that wait for the disk cannot block heartbeats and votes.
+        // Make the connection window as large as the sum of the windows of all 200 streams that hyper allows. Append
+        // and snapshot streams that are waiting for the disk then cannot exhaust the connection window and block
+        // heartbeats and votes.
         .initial_connection_window_size(200 * (4 << 20))
         // Use large frames, because each frame is a separate write.
         .max_frame_size(128 << 10)

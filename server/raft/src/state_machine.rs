@@ -18,8 +18,9 @@ use crate::log::LogStore;
 
 pub const APPLIED: &[u8] = b"applied";
 
-/// Maximum number of entries applied in one write. The clients of one batch get their responses while the next batch is
-/// applied. With 256 clients, a limit of 64 gives 25% more put throughput than a limit of 256.
+/// Maximum number of entries applied in one write. Smaller batches allow pipelining: the clients of one batch get their
+/// responses while the next batch is applied. With 256 clients, a limit of 64 gives 25% more put throughput than a
+/// limit of 256.
 const MAX_APPLY_BATCH: usize = 64;
 /// Size of each read when entries are applied directly from the log.
 const APPLY_READ_BYTES: usize = 1 << 20;
@@ -73,7 +74,8 @@ pub fn writes(mutations: Vec<Mutation>) -> Vec<Write> {
 }
 
 impl StateMachine {
-    /// Opens the state machine. It applies commands up to the given cluster version, and fails on newer ones.
+    /// Opens the state machine. The state machine applies commands up to `max_cluster_version`, and fails on commands
+    /// that need a higher cluster version.
     pub fn open(
         engine: Arc<dyn Engine>,
         log: LogStore,
@@ -298,11 +300,11 @@ impl RaftStateMachine<Types> for StateMachine {
         Ok(())
     }
 
-    /// Returns the newest snapshot, unless there is a gap between it and the start of the log.
+    /// Returns the newest snapshot, unless there is a gap between the snapshot's last entry and the start of the log.
     ///
-    /// A crash during a snapshot install can leave such a gap, because the log restarts after the applied state. A
-    /// follower that received the older snapshot would need entries that do not exist, and would be sent the same
-    /// snapshot forever. Returning `None` makes openraft build a new one.
+    /// A crash during a snapshot install can leave such a gap: the log already starts after the installed state, but
+    /// the newest snapshot is still the older one. A follower that received the older snapshot would need entries that
+    /// do not exist, and would be sent the same snapshot forever. Returning `None` makes openraft build a new snapshot.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let newest = self.engine.current_checkpoint().map(snapshot).transpose()?;
         let purged = self.log.purged();

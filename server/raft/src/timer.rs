@@ -14,15 +14,16 @@ use crate::timing::HEARTBEAT_MIN_MS;
 /// Interval between timeout checks. It is half of the minimum heartbeat interval, so a heartbeat is due at every second
 /// tick.
 const TICK_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MIN_MS / 2);
-/// Sleeps shorter than this are not ticks and are not extended. openraft sleeps for one microsecond to batch disk
-/// completions.
+/// A sleep shorter than this is not one of openraft's periodic ticks, and is not rounded up to the tick interval.
+/// openraft sleeps for one microsecond to batch disk completions.
 const MIN_TICK_SLEEP: Duration = Duration::from_micros(10);
 
 /// Minimum timeout of openraft's RPCs.
 ///
-/// openraft uses the heartbeat interval as a heartbeat's timeout and has no separate setting, so a peer with a longer
-/// round trip could never confirm a read. The minimum also applies to votes and leader transfers, but it does not delay
-/// an election: those timeouts only limit how long a late response is still used.
+/// openraft uses the heartbeat interval as the timeout of a heartbeat, and has no separate setting. Without this
+/// minimum, a peer whose round-trip time exceeds that interval could never confirm a read. The minimum also applies to
+/// vote and leader transfer RPCs. It does not delay elections, because the timeouts of those RPCs only determine how
+/// late a response can arrive and still be used.
 const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Tokio's runtime, except for [`sleep_until`](AsyncRuntime::sleep_until) and [`timeout`](AsyncRuntime::timeout).
@@ -95,9 +96,9 @@ impl AsyncRuntime for CoarseTimerRuntime {
     }
 }
 
-/// Returns how long to sleep for a deadline that is `remaining` away. The result is never shorter than `remaining`: in
-/// the simulator, time stands still between steps, so a task that woke early would loop forever (proxy simulation, seed
-/// 27).
+/// Returns how long to sleep for a deadline that is `remaining` away. The result is never shorter than `remaining`. In
+/// the simulator, the clock does not advance while a task is runnable, so a task that woke before its deadline would
+/// loop forever (proxy simulation, seed 27).
 fn sleep_duration(remaining: Duration) -> Duration {
     match remaining < MIN_TICK_SLEEP {
         true => remaining,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::cluster_version::Release;
 
-/// Minimum heartbeat interval. The timer does not tick often enough for a shorter one.
+/// Minimum heartbeat interval. The timer does not tick often enough to support a shorter interval.
 pub const HEARTBEAT_MIN_MS: u64 = 70;
 
 /// Timings and limits of a replica. The defaults suit servers on one local network.
@@ -12,8 +12,9 @@ pub const HEARTBEAT_MIN_MS: u64 = 70;
 pub struct Timing {
     /// Heartbeat interval. Must be at least [`HEARTBEAT_MIN_MS`].
     pub heartbeat_ms: u64,
-    /// Bounds of the randomized election timeout. The leader lease equals the upper bound, so a dead leader is replaced
-    /// after about the sum of both.
+    /// Lower and upper bounds of the randomized election timeout. Followers first wait for the leader lease, which
+    /// equals the upper bound, and then for the election timeout. A dead leader is therefore replaced after about the
+    /// sum of the two bounds.
     pub election_min_ms: u64,
     pub election_max_ms: u64,
     /// How long a proposal waits for a leader, and then for its outcome.
@@ -42,8 +43,8 @@ pub struct Timing {
     /// Injects a bug: the cluster version is finalized without checking that the members support it.
     #[doc(hidden)]
     pub finalize_unchecked: bool,
-    /// Injects a known bug: a restarted leader resumes its old term. Only the simulator sets it, so that it can test
-    /// the build that ships.
+    /// Injects a known bug: a restarted leader resumes its old term. Only the simulator sets this option. It is a
+    /// runtime option so that the simulator can test the production build.
     #[doc(hidden)]
     pub restore_leader: bool,
 }
@@ -63,8 +64,8 @@ impl Default for Timing {
             // must not be sent a snapshot, which would slow it down further.
             snapshot_entries: 50_000,
             keep_entries: 50_000,
-            // Equivalent to the entry limits for objects of 1.5 KiB, and small compared with the disk space reserve. A
-            // byte limit is needed because an entry can be up to 8 MiB.
+            // This limit is roughly equivalent to the entry count limits above if objects are 1.5 KiB each. A byte
+            // limit is needed because an entry can be up to 8 MiB.
             log_bytes: 128 << 20,
             finalize_ms: 3_600_000,
             release: Release::This,

@@ -1,7 +1,7 @@
 //! Watches: all events on a key range, in revision order, without gaps or duplicates.
 //!
-//! Watchers pull events. Recent events are shared in memory and older ones are read from the store, so a slow watcher
-//! neither blocks writes nor retains memory. It is terminated when events that it has not read are compacted.
+//! Watchers pull events. Recent events are shared in memory and older events are read from the store, so a slow watcher
+//! neither blocks writes nor retains memory. A watch is terminated if events that it has not read yet are compacted.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -95,7 +95,8 @@ impl Watch {
             }
             let woken = self.watcher.wake.notified();
             if tokio::time::timeout(self.progress, woken).await.is_err() {
-                // `fill` has checked all revisions up to `after`, in this iteration or an earlier one.
+                // It is safe to report progress up to `after`, because `fill` has checked all revisions up to that
+                // point, in this loop iteration or an earlier one.
                 if self.after > self.reported {
                     self.reported = self.after;
                     let revision = self.after;

@@ -9,7 +9,8 @@ use fleet::slow_link::SlowLink;
 use fleet::{Fleet, put, wait_until};
 use trireme_raft::Timing;
 
-/// Returns the default heartbeat interval, with election timeouts that a busy test machine does not trigger.
+/// Returns timings with the default heartbeat interval, and with election timeouts that are too long to expire by
+/// accident on a busy test machine.
 fn stable_leader() -> Timing {
     Timing {
         election_min_ms: 1_000,
@@ -18,8 +19,9 @@ fn stable_leader() -> Timing {
     }
 }
 
-/// With a round trip of 44 ms, two round trips exceed the heartbeat interval; with 100 ms, a single one does. The 700
-/// ms pause also exceeds the heartbeat timeout, so that late responses arrive.
+/// The round-trip times are chosen relative to the heartbeat interval: at 44 ms, two round trips exceed the interval,
+/// and at 100 ms, one round trip exceeds it. The 700 ms pause also exceeds the heartbeat timeout, so some responses
+/// arrive after their heartbeat has timed out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_and_writes_resume_after_a_pause_on_slow_links() {
     let link = SlowLink::default();
@@ -32,8 +34,8 @@ async fn reads_and_writes_resume_after_a_pause_on_slow_links() {
     for (round_trip_ms, pause_ms) in [(44, 150), (100, 150), (44, 700)] {
         link.set_round_trip(Duration::from_millis(round_trip_ms));
         link.pause(Duration::from_millis(pause_ms)).await;
-        // Read before writing: a replicated write would confirm the leadership, and hide a failure of the heartbeats to
-        // do so.
+        // Read before writing. A replicated write would also confirm the leadership, and would hide the failure if
+        // heartbeats alone could not confirm it.
         for id in 1..=3 {
             let read = fleet.at(id).read_barrier().await;
             read.unwrap_or_else(|error| panic!("{round_trip_ms} ms, server {id}: {error}"));
@@ -57,7 +59,7 @@ async fn a_learner_is_promoted_only_once_it_has_caught_up() {
     }
     fleet.converged().await;
 
-    // A dead learner stays a learner, whether it has the whole log (2) or is behind (3).
+    // A learner that is down must not be promoted, whether it has the whole log (server 2) or is behind (server 3).
     for learner in [2, 3] {
         fleet.kill(learner).await;
         let promotion = tokio::time::timeout(Duration::from_secs(1), leader.promote(learner)).await;

@@ -46,7 +46,8 @@ impl Drop for Tmpfs {
 
 /// The read timeout.
 const READ_MS: u64 = 5_000;
-/// Free space at which a replica rejects new entries but can still write those that it has accepted.
+/// An amount of free space at which a replica rejects new entries, but can still write the entries that it has already
+/// accepted.
 const CRITICAL_FREE_BYTES: u64 = 16 << 20;
 
 /// Fills the disk until `leave` bytes are free. It can be called again if space has been freed since.
@@ -103,8 +104,9 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
             .await
             .unwrap();
     }
-    // The follower fails reads quickly so that clients fail over, and still forwards writes. Refill in a loop, because
-    // its store may have freed enough space for the entries so far.
+    // The follower must fail reads quickly so that clients fail over, and must still forward writes. Fill the disk
+    // again in each iteration, because the follower's store may have freed enough space to accept the entries written
+    // so far.
     let mut start;
     let read_error = loop {
         fill(&fleet.path(follower), CRITICAL_FREE_BYTES);
@@ -135,8 +137,8 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
         loop {
             match fleet.at(leader).propose(put("/refused", "1")).await {
                 Err(ProposeError::DiskFull(reason)) => return reason,
-                // The leader learns of the full disk with the next heartbeat. A proposal accepted before that waits for
-                // space, so its outcome is unknown.
+                // The leader learns of the follower's full disk with the next heartbeat. A proposal that it accepts
+                // before then cannot be committed until space is freed, so the proposal's outcome is unknown.
                 Err(ProposeError::Unknown(_)) => {}
                 Err(error) => panic!("{error}"),
                 Ok(_) => tokio::time::sleep(Duration::from_millis(10)).await,
@@ -207,8 +209,8 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     drop(disks);
 }
 
-/// RocksDB keeps writing after a failed write, which trips its own assertions and aborts the process. The engine must
-/// return an error instead.
+/// On a full disk, RocksDB keeps writing its info log after a failed write, which trips RocksDB's own assertions and
+/// aborts the process. The engine must return an error instead.
 #[test]
 fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
     let directory = tempfile::tempdir().unwrap();
@@ -239,7 +241,8 @@ fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
     write(&engine, failed).unwrap_err();
     persist(&engine).unwrap_err();
     std::fs::remove_file(store.join("ballast")).unwrap();
-    // Writes keep failing after space is freed, so that there is no gap.
+    // Writes must keep failing after space is freed, because a successful write after a failed write would leave a gap
+    // in the data.
     write(&engine, failed + 1).unwrap_err();
     drop(engine);
     let engine = RocksEngine::open(&store, &Owner::new(1)).unwrap();

@@ -72,8 +72,9 @@ fn is_optional(path: &Path) -> bool {
     is_informational || copy || matches!(name, "IDENTITY" | "LOCK" | "synced")
 }
 
-/// Truncates every file of a store to several lengths. Either the store is rejected and left unchanged, or it opens
-/// with a prefix of its data. The latter is allowed only for a truncated WAL tail, which may never have been synced.
+/// Truncates every file of a store to several lengths. Each time, the store must either be rejected and left unchanged,
+/// or open with a prefix of its data. Opening with a prefix is allowed only if the tail of a WAL was truncated, because
+/// that tail may never have been synced.
 async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
     let intact = contents(store);
     let (mut rejections, mut prefixes) = (0, 0);

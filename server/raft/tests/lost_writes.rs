@@ -131,7 +131,7 @@ fn damage_to_synced_records_is_rejected() {
     assert_eq!(open_as(&image, &Owner::new(1)), Ok(8));
     let wal = &files_with(&image, ".log")[0];
     let length = image[wal].len();
-    // All records have the same size, so this includes every record boundary and the last record.
+    // All records have the same size, so these offsets include every record boundary and a position in the last record.
     let boundaries = (0..8).map(|record| record * length / 8);
     for offset in boundaries
         .chain((0..length).step_by(67))
@@ -191,7 +191,7 @@ fn the_loss_of_any_file_or_block_is_rejected() {
     }
 }
 
-/// Returns a store whose only writes are in SST files, and the largest of those.
+/// Returns a store whose data has all been flushed to SST files, and the path of the largest SST file.
 fn flushed() -> (TempDir, PathBuf) {
     let store = restore(&crashed_after(20, 20_000));
     drop(RocksEngine::open(store.path(), &Owner::new(1)).unwrap());
@@ -208,7 +208,8 @@ fn a_corrupt_sst_block_is_rejected_at_start() {
     let image = image_of(store.path());
     let middle = image[&sst].len() / 2;
     assert_rejected(open_after(&image, &sst, |it| it[middle] ^= 1), &sst);
-    // Check this last, because all copies of a file share their entries in the process's block cache.
+    // Open the intact image last. All copies of a file share their entries in the process's block cache, so cached
+    // intact blocks could hide the corruption in a damaged copy.
     assert_eq!(open_as(&image, &Owner::new(1)), Ok(20));
 }
 
@@ -230,7 +231,8 @@ fn corruption_found_by_a_read_stops_all_writes() {
     );
 }
 
-/// A crash can come between RocksDB's deletion of a WAL and the next update of the marker.
+/// A crash can occur after RocksDB has deleted a WAL file, but before the sync marker is updated. The missing file must
+/// not be reported as data loss.
 #[test]
 fn a_wal_that_rocksdb_deleted_is_not_a_loss() {
     let store = TempDir::new().unwrap();

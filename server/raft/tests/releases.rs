@@ -1,5 +1,5 @@
-//! Upgrade tests: the stores of past releases open intact, their servers continue from them, and mixed-release clusters
-//! finalize new cluster versions.
+//! Upgrade tests: stores written by past releases open intact, servers resume operation from those stores, and
+//! mixed-release clusters finalize new cluster versions.
 
 mod fleet;
 

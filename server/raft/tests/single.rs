@@ -56,8 +56,8 @@ async fn restart_loses_nothing() {
     assert_eq!(again, Err(trireme_raft::MembershipError::Initialized));
 }
 
-/// An empty cluster skips the rollback window. A cluster with data keeps it, because an older release may need to read
-/// that data.
+/// An empty cluster skips the rollback window and starts at the highest cluster version. A cluster with data waits for
+/// the window to pass, because an older release may need to read that data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_starts_at_the_highest_cluster_version() {
     for (stored, level) in [(false, trireme_state::MAX_CLUSTER_VERSION), (true, 1)] {
@@ -220,7 +220,7 @@ async fn compaction_makes_old_revisions_unreadable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_watcher_misses_nothing() {
-    const WRITES: u64 = 10_000; // more than the event buffer holds
+    const WRITES: u64 = 10_000; // More revisions than the event buffer holds.
     let mut fleet = Fleet::new(Timing::default());
     start_single(&mut fleet).await;
     let replica = fleet.at(1).clone();

@@ -203,7 +203,7 @@ async fn members_are_added_and_removed() {
 }
 
 /// A server that rejoins with an empty disk and a new ID must not vote or accept entries on behalf of the previous
-/// server at its address. Otherwise, that member could vote twice in one term.
+/// server at its address. Otherwise, the previous server's ID could cast two votes in one term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_rejects_requests_for_its_predecessor_at_the_same_address() {
     let mut fleet = Fleet::of_three(Timing {
@@ -229,7 +229,7 @@ async fn a_server_rejects_requests_for_its_predecessor_at_the_same_address() {
     assert!(matches!(error, ProposeError::NoLeader(_)), "{error}");
     assert_eq!(fleet.at(4).status().last_log_index, 0);
 
-    // The server becomes leader again once one of its real peers is back.
+    // Server 1 becomes leader again once one of its original peers is back.
     fleet.kill(4).await;
     fleet.start(2).await;
     fleet.at(1).propose(put("/a", "3")).await.unwrap();
@@ -282,7 +282,8 @@ async fn a_watch_has_no_gaps_or_duplicates() {
         } else {
             format!("/w{n}")
         };
-        // A create can be retried only after an error that guarantees it was not applied, so no error is expected here.
+        // Expect no error here. Retrying is not an option, because a create can only be retried after an error that
+        // guarantees that it was not applied.
         let reply = fleet.at(b).propose(create(key, "v")).await;
         let reply = match reply {
             Ok(reply) => txn(reply),
@@ -309,8 +310,8 @@ async fn a_watch_has_no_gaps_or_duplicates() {
     );
 }
 
-/// The first request waits for a leader. Once the quorum has been lost for that long, further requests fail quickly so
-/// that clients fail over.
+/// The first request waits for a leader until the proposal timeout. Once the quorum has been lost for longer than that
+/// timeout, further requests fail quickly so that clients fail over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_quorum_fails_fast() {
     let timing = Timing {
@@ -378,7 +379,8 @@ async fn a_leader_reports_unresponsive_peers() {
     fleet.kill_all().await;
 }
 
-/// Under continuously overlapping reads, each confirmation round gets its own deadline, however long the load lasts.
+/// When reads overlap continuously, each leadership confirmation round must get its own deadline, so that reads do not
+/// start timing out however long the load lasts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_serves_continuously_overlapping_reads() {
     const READERS: u64 = 8;

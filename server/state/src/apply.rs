@@ -13,8 +13,9 @@ use crate::layout::{
 };
 use crate::view::{Mutation, Overlay, StateError, View};
 
-/// Maximum number of comparisons, and of operations per branch, in a transaction. It comfortably exceeds the number of
-/// pods that the scheduler binds at once, and is small enough that one command cannot stall the log.
+/// Maximum number of comparisons in a transaction, and maximum number of operations in each of its branches. The limit
+/// comfortably exceeds the number of pods that the scheduler binds at once, and is small enough that one command cannot
+/// stall the log.
 pub const MAX_TXN_OPERATIONS: usize = 4096;
 
 /// Maximum key size. The longest Kubernetes key is below 1 KiB (a name and a namespace of 253 bytes each).
@@ -58,7 +59,8 @@ impl<'v> Transition<'v> {
         Ok(Transition::at(view, Meta::read(view)?))
     }
 
-    /// Starts a transition with known metadata, which saves a read for a caller that wrote the view itself.
+    /// Starts a transition with metadata that the caller already knows, for example because the caller performed the
+    /// last write. This avoids reading the metadata from the view.
     pub fn at(view: &'v dyn View, meta: Meta) -> Self {
         Transition {
             store: Overlay::new(view),

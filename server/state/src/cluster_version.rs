@@ -1,18 +1,19 @@
 //! Cluster versions: the set of commands that all members of a cluster support.
 //!
-//! During an upgrade, servers of two releases apply the same log. A command that one of them does not support would
-//! stop it, and a command that they apply differently would make them diverge. Every new feature therefore belongs to a
-//! cluster version, and the state records the finalized version ([`Meta::cluster_version`]). It starts at 1, is
-//! increased by [`Command::FinalizeVersion`] when all members support a higher one, and never decreases.
+//! During an upgrade, servers of two releases apply the same log. A server would stop on a command that it does not
+//! support, and servers would diverge if they applied a command differently. Every new feature therefore belongs to a
+//! cluster version, and the state records the finalized version ([`Meta::cluster_version`]). The finalized version
+//! starts at 1 and never decreases. [`Command::FinalizeVersion`] increases it once all members support a higher
+//! version.
 //!
 //! | version | introduces |
 //! |---|---|
 //! | 1 | the commands of commit 12b4c14: [`Command::Txn`], [`Command::Compact`] |
 //! | 2 | [`Command::FinalizeVersion`] and the version field in [`Meta`]; encrypted Secrets, which are opaque bytes to this crate |
 //!
-//! A new command, field or apply behaviour belongs to [`MAX_CLUSTER_VERSION`], or to the next version if that one has
-//! been released. Add a row above and an arm in [`Command::required_version`]. If the apply behaviour changes, also
-//! check the version in [`apply`](mod@crate::apply).
+//! A new command, field or apply behaviour belongs to [`MAX_CLUSTER_VERSION`] if that version is still unreleased, and
+//! to the next version otherwise. Add a row to the table above and a match arm in [`Command::required_version`]. If the
+//! apply behaviour changes, also check the version in [`apply`](mod@crate::apply).
 
 use crate::command::Command;
 #[cfg(doc)]
@@ -26,8 +27,9 @@ pub const FIRST_CLUSTER_VERSION: ClusterVersion = 1;
 pub const MAX_CLUSTER_VERSION: ClusterVersion = 2;
 
 impl Command {
-    /// Returns the cluster version that must be finalized before this command may be proposed. The leader proposes
-    /// `FinalizeVersion` directly, after checking that all members support it.
+    /// Returns the cluster version that must be finalized before this command may be proposed. `FinalizeVersion` itself
+    /// bypasses this requirement: the leader proposes it directly, after checking that all members support the new
+    /// version.
     pub fn required_version(&self) -> ClusterVersion {
         match self {
             Command::Txn(_) | Command::Compact { .. } => FIRST_CLUSTER_VERSION,

@@ -2,8 +2,8 @@
 //!
 //! Decoding is zero-copy: keys and values are slices of the log entry. Integers are big-endian, and lists and byte
 //! strings are prefixed with their length. The first byte is a tag for the command type, so later releases can add
-//! commands and still read old logs. The [cluster version](crate::cluster_version) ensures that all members can decode
-//! them.
+//! commands and still read old logs. The [cluster version](crate::cluster_version) ensures that a new command is only
+//! proposed once all members can decode it.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -160,7 +160,8 @@ fn take_list<T>(
     take: fn(&mut Bytes) -> Result<T, CodecError>,
 ) -> Result<Vec<T>, CodecError> {
     let length = take_u32(from)? as usize;
-    // Every item is at least 5 bytes long, so an overstated length is rejected before allocating.
+    // Every list item is at least 5 bytes long. Reject a length that cannot fit in the remaining input before
+    // allocating memory for it.
     if length > from.len() / 5 {
         return Err(CodecError::Short);
     }

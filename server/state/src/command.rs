@@ -13,10 +13,11 @@ pub type Revision = u64;
 pub enum Command {
     /// Evaluates the comparisons, then runs one of two lists of operations atomically, at one revision.
     Txn(Txn),
-    /// Discards the history that is visible only before this revision.
+    /// Discards the old versions of keys that can only be read at revisions before `revision`.
     Compact { revision: Revision },
-    /// Finalizes a [cluster version](crate::cluster_version) that all members support, which allows its commands to be
-    /// proposed. The reply is an empty transaction reply, which succeeds if the previous version was lower.
+    /// Finalizes a [cluster version](crate::cluster_version) that all members support, after which the commands of that
+    /// version may be proposed. The reply is an empty transaction reply, in which `succeeded` is true if the command
+    /// increased the cluster version.
     FinalizeVersion { version: ClusterVersion },
     /// A no-op that stands in for a command of a future release. Used to test cluster versions.
     #[doc(hidden)]

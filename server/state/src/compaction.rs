@@ -1,15 +1,15 @@
 //! Incremental compaction.
 //!
-//! `Compact` makes old revisions unreadable immediately. Their data is then deleted by the following commands, a
-//! bounded number of revisions each, so that no single command stalls the log. The deletion depends only on the log, so
-//! every replica deletes the same data at the same index.
+//! The `Compact` command makes old revisions unreadable immediately. Their data is deleted gradually: each subsequent
+//! command deletes a bounded number of revisions, so that no single command stalls the log. The deletion depends only
+//! on the log, so every replica deletes the same data at the same log index.
 
 use crate::command::EventKind;
 use crate::layout::{Meta, changes_key, decode_changes, history_key};
 use crate::view::{Overlay, StateError, View};
 
-/// Number of compacted revisions deleted after each transaction. Two would be enough to keep up, because a transaction
-/// adds at most one.
+/// Number of compacted revisions deleted after each transaction. A transaction adds at most one revision, so deleting
+/// two revisions per transaction would be enough to keep up.
 pub const SWEEP_REVISIONS: u64 = 8;
 /// Number of revisions deleted by the `Compact` command itself, about 10 ms of work.
 pub const COMPACT_REVISIONS: u64 = 1024;
@@ -25,11 +25,12 @@ pub(crate) fn sweep(
         let changes_at = changes_key(revision);
         if let Some(value) = store.get(&changes_at)? {
             for change in decode_changes(&changes_at, &value)? {
-                // The replaced version is visible only before this revision.
+                // Delete the version that this change replaced. It can only be read at earlier revisions, which are now
+                // compacted.
                 if change.replaced > 0 {
                     store.delete(history_key(&change.key, change.replaced));
                 }
-                // A tombstone is needed only to hide the version before it.
+                // Delete the tombstone too. It only served to hide the previous version, which is now gone.
                 if change.kind == EventKind::Delete {
                     store.delete(history_key(&change.key, revision));
                 }

@@ -7,10 +7,10 @@
 //! | `h` escaped key, revision | [`Record`] | a superseded version; version 0 is a tombstone |
 //! | `r` revision | [`Change`]s | the changes at that revision, used by watches and by compaction |
 //!
-//! A put moves the replaced version from `l` to `h`, so creating an object writes its value only once. The state of a
-//! key at a revision is its `l` record if that is old enough, and otherwise its last `h` record at or before the
-//! revision. Revisions are big-endian. In `h`, a zero byte in the key is escaped as `00 FF` and the key ends with `00
-//! 01`, so store keys sort by key and then by revision.
+//! A put moves the replaced version from `l` to `h`, so creating an object writes its value only once. To read a key at
+//! a revision, use its `l` record if that record was written at or before the revision. Otherwise, use the key's last
+//! `h` record at or before the revision. Revisions are big-endian. In `h`, a zero byte in the key is escaped as `00 FF`
+//! and the key ends with `00 01`, so store keys sort by key and then by revision.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -39,8 +39,8 @@ pub struct Meta {
     pub cluster_version: ClusterVersion,
 }
 
-/// Protobuf fields that follow the three revisions of [`Meta`] from cluster version 2 on. The first release rejects
-/// these trailing bytes, so it does not open a store that it cannot use.
+/// The protobuf fields that are appended to the three revisions of [`Meta`] in cluster version 2 and later. Trireme's
+/// first release rejects these trailing bytes, which keeps that release from opening a store that it cannot use.
 #[derive(Clone, PartialEq, Message)]
 struct MetaSince2 {
     #[prost(uint32, tag = "1")]
@@ -161,7 +161,7 @@ impl Record {
     }
 }
 
-/// One change at a revision. The values are stored in the records that it refers to.
+/// One change to a key at a revision. A change holds no values; they are stored in the key's [`Record`]s.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub kind: EventKind,

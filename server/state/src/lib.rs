@@ -1,12 +1,12 @@
 //! The replicated MVCC key-value state machine, as pure functions.
 //!
-//! Applying takes a committed [`Command`] and a [`View`] of everything applied before it. It returns a [`Reply`], the
-//! watch [`Event`]s, and the [`Mutation`]s to write to the store. [`range()`] and [`events()`] read a view at a
-//! revision.
+//! The apply function takes a committed [`Command`] and a [`View`] of the state before that command. It returns a
+//! [`Reply`], the watch [`Event`]s, and the [`Mutation`]s to write to the store. [`range()`] and [`events()`] read a
+//! view at a revision.
 //!
-//! This crate maintains invariant I2 (apply is total and deterministic, and reads no clock) and the MVCC part of I3 (a
-//! revision never changes once read, until it is compacted). Any error means that the store is unreadable or malformed,
-//! and the caller must stop applying the log.
+//! This crate maintains two of the project's invariants: I2 (apply is total and deterministic, and reads no clock) and
+//! the MVCC part of I3 (the state at a revision never changes once read, until it is compacted). Any error means that
+//! the store is unreadable or malformed, and the caller must stop applying the log.
 //!
 //! [`layout`] describes the storage layout, and why listing the latest state needs no history. [`cluster_version`]
 //! describes how servers of two releases apply one log. Out of scope: disks, threads, sockets, time and Raft.

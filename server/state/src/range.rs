@@ -124,7 +124,8 @@ fn newest<'a>(view: &'a dyn View, request: &RangeRequest) -> KeyValues<'a> {
     }))
 }
 
-/// Returns the range at a past revision, by merging the live versions that are old enough with the key histories.
+/// Returns the key range as it was at a past revision. Merges the live versions that were written at or before that
+/// revision with the key histories.
 fn at_revision<'a>(
     view: &'a dyn View,
     request: &RangeRequest,
@@ -145,7 +146,8 @@ fn at_revision<'a>(
             match order {
                 std::cmp::Ordering::Less => return live.next(),
                 std::cmp::Ordering::Equal => {
-                    // A live version that is old enough is newer than all of its history.
+                    // The key has both a live version that existed at the requested revision and a history. The live
+                    // version is newer than all of its history, so it wins.
                     past.next();
                     return live.next();
                 }

@@ -7,13 +7,15 @@ use crate::compaction::{COMPACT_REVISIONS, sweep};
 use crate::layout::{META_KEY, Meta};
 use crate::view::{Mutation, Overlay, StateError, View};
 
-/// Size of the bump. It exceeds the writes that a backup can be missing: about one day at 10,000 writes per second.
+/// The amount by which the revision is increased. It must exceed the number of writes that can have happened since the
+/// backup was taken. This value covers about one day at 10,000 writes per second.
 const REVISION_BUMP: u64 = 1_000_000_000;
 
 /// Performs one step of the revision bump. Returns the mutations to write, and true if this was the last step.
 ///
-/// A restored state that is older than what clients have seen would reuse revisions with different contents, and their
-/// watches would miss events. After the bump, those revisions are reported as compacted, so all clients relist.
+/// A restored state can be older than what clients have already seen. Without the bump, the cluster would reuse
+/// revision numbers for different writes, and the clients' watches would miss events. After the bump, those revisions
+/// are reported as compacted, so all clients relist.
 pub fn bump_revision(view: &dyn View) -> Result<(Vec<Mutation>, bool), StateError> {
     let mut meta = Meta::read(view)?;
     let mut store = Overlay::new(view);

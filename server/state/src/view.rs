@@ -41,7 +41,8 @@ pub struct Mutation {
 pub struct Overlay<'v> {
     base: &'v dyn View,
     changes: BTreeMap<Bytes, Option<Bytes>>,
-    /// Cache of reads from the base view, because a transaction compares a key and then writes it.
+    /// Cache of reads from the base view. A transaction typically reads a key twice: once to compare it, and again when
+    /// writing it.
     read: RefCell<BTreeMap<Bytes, Option<Bytes>>>,
 }
 

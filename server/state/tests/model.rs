@@ -139,13 +139,14 @@ fn compaction_leaves_nothing_behind() {
     }));
     let (reply, first) = run(Command::Compact { revision: 6002 });
     assert_eq!(reply, Reply::Compacted { revision: 6002 });
-    // Compaction is incremental: each following command deletes a bounded share.
+    // Compaction is incremental: each subsequent command deletes only a bounded number of revisions.
     assert!(first > 1000, "{first}");
     let mut remaining = first;
     for _ in 0..1000 {
         remaining = run(put("c", "3")).1;
     }
-    // What remains: the metadata, `a`, `c`, and for `c` its 1,000 change records and 999 superseded versions.
+    // The remaining store keys are the metadata, the live records of `a` and `c`, 1,000 change records for `c`, and 999
+    // superseded versions of `c`.
     assert_eq!(remaining, 3 + 1000 + 999);
     assert_eq!(meta(&view).unwrap().swept, 6002);
 }

@@ -4,15 +4,16 @@
 //! responses that contain only what changed, and a [`Registry`] of what each connected workload has ACKed or NACKed.
 //!
 //! Invariants:
-//! - A stream has at most one unacknowledged response per resource type. Changes in the meantime are coalesced into one
-//!   later response, so a slow client costs a few responses regardless of the rate of change.
+//! - A stream has at most one unacknowledged response per resource type. Changes that occur while a response is
+//!   unacknowledged are coalesced into one later response. A slow client therefore has only a few responses
+//!   outstanding, regardless of the rate of change.
 //! - Updates are ordered make-before-break: clusters, then endpoints, listeners and routes. A cluster is removed only
-//!   after the client has acknowledged listeners and routes that do not use it.
+//!   after the client has acknowledged listeners and routes that do not use the cluster.
 //! - Versions are content digests and are identical on all servers, so a client that reconnects to another server
 //!   receives only what differs.
 //!
-//! [`session`] implements the protocol without I/O, and [`service`] the gRPC I/O. `server/mesh` generates each
-//! workload's configuration.
+//! [`session`] implements the protocol without I/O, and [`service`] implements the gRPC I/O. `server/mesh` generates
+//! each workload's configuration.
 
 #![forbid(unsafe_code)]
 

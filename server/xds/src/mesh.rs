@@ -23,9 +23,10 @@ use trireme_xds::pb::envoy::config::core::v3::Node;
 
 use crate::source::{ChangeLog, Resource, Resources, Source, SourceError, View, Workload};
 
-/// Maximum number of invalidations retained for streams that have not caught up. A stream that is further behind
-/// regenerates all of its configuration. Each invalidation covers one batch of object changes, so the limit holds a few
-/// seconds of history under heavy churn.
+/// Maximum number of invalidations that are retained for streams that have not caught up. A stream that falls further
+/// behind regenerates all of its configuration. Each invalidation covers one batch of object changes. Even under heavy
+/// churn, it takes a few seconds to produce this many batches, so a stream can lag that long without a full
+/// regeneration.
 const MAX_RETAINED_INVALIDATIONS: usize = 1024;
 
 /// The parameters for issuing a workload certificate.
@@ -72,7 +73,8 @@ struct Shared {
 #[derive(Default)]
 struct State {
     mesh: Mesh,
-    /// True once every kind has been listed. Until then, a missing object may just not have been loaded.
+    /// True once every kind has been listed. Until then, an object that is missing from the mesh may exist but not have
+    /// been loaded yet.
     complete: bool,
     generation: u64,
     /// Recent invalidations with their generations, newest last.
@@ -205,9 +207,11 @@ impl Source for MeshSource {
     }
 }
 
-/// Returns true if the principal is authenticated as this workload. A pod's labels come from the API and never from the
-/// client. If a client connects under a pod name before the pod exists, and the pod is later created with another
-/// service account, the client does not receive that pod's configuration.
+/// Returns true if the principal is authenticated as this workload. If a pod with the workload's name exists, the
+/// principal must be an administrator or have that pod's service account, because the workload's labels are then taken
+/// from the Pod object and not from the client. This also covers a client that connects under a pod name before the pod
+/// exists: if the pod is later created with another service account, the client does not receive that pod's
+/// configuration.
 fn is_authenticated_as(
     mesh: &Mesh,
     workload: &MeshWorkload,
@@ -287,8 +291,8 @@ struct Generated {
     previous_listeners: Arc<Resources>,
     /// The CSR for the workload's most recent key.
     csr: Option<String>,
-    /// The workload's certificate and the request that it was issued for. If the client does not renew the certificate,
-    /// its stream is closed before the certificate expires.
+    /// The workload's certificate, and the request that it was issued for. If the client does not renew the
+    /// certificate, the server closes the client's stream before the certificate expires.
     certificate: Option<(CertificateRequest, Arc<Resource>)>,
 }
 
@@ -401,7 +405,8 @@ struct WorkloadView<'a> {
     issue: Option<&'a IssueFn>,
     principal: Option<&'a Principal>,
     generated: &'a mut Generated,
-    /// The workload's scope, cached because a new stream requests the endpoints of every cluster.
+    /// The workload's scope. It is cached here because a new stream requests the endpoints of every cluster, and each
+    /// of those lookups needs the scope.
     scope: Option<Arc<Scope>>,
 }
 
@@ -474,8 +479,8 @@ impl WorkloadView<'_> {
 fn resource_of(kind: Kind, resource: trireme_mesh::Resource) -> Resource {
     let name: Arc<str> = resource.name.into();
     Resource {
-        // A cluster's EDS resource has the cluster's name. Clients do not subscribe to it for clusters that do not use
-        // EDS.
+        // A cluster's EDS resource has the same name as the cluster. Setting the name is harmless for a cluster that
+        // does not use EDS, because clients never subscribe to that resource.
         endpoints: (kind == Kind::Cluster).then(|| name.clone()),
         name,
         version: resource.version,

@@ -28,8 +28,8 @@ const MAX_STREAMS: usize = 4096;
 /// Maximum size of a discovery request, which can list the name and version of every resource that the client has.
 /// 10,000 resources with 100-byte names take 1.3 MB.
 const MAX_REQUEST_BYTES: usize = 8 * 1024 * 1024;
-/// Maximum stream lifetime. After it, the client must reconnect and authenticate again with a valid token. Each stream
-/// adds a jitter of up to `MAX_STREAM_AGE_JITTER_SECS`, so that clients do not all reconnect at once.
+/// Maximum stream lifetime. After this time, the client must reconnect and authenticate again with a valid token. Each
+/// stream adds a jitter of up to `MAX_STREAM_AGE_JITTER_SECS`, so that clients do not all reconnect at once.
 const MAX_STREAM_AGE: Duration = Duration::from_secs(3600);
 const MAX_STREAM_AGE_JITTER_SECS: u64 = 600;
 
@@ -204,8 +204,8 @@ impl<W: Wire> OpenStream<W> {
         }
         loop {
             if let Some(response) = self.next_response() {
-                // Since the stream started, the token may have expired, or its pod or service account may have been
-                // deleted.
+                // Check authorization again before sending secrets. Since the stream started, the client's token may
+                // have expired, or its pod or service account may have been deleted.
                 if response.kind == Kind::Secret
                     && let Some(connected) = &self.connected
                     && let Err(failure) = (self.ads.admit)(&self.extensions, &connected.node)
@@ -218,8 +218,9 @@ impl<W: Wire> OpenStream<W> {
             }
             let connected = self.connected.as_ref();
             let lifetime = connected.and_then(|it| it.workload.certificate_lifetime());
-            // The Trireme proxy renews its certificate after half of the certificate's lifetime. A client that has not
-            // renewed it after two thirds is disconnected, which makes it fetch a new certificate.
+            // The Trireme proxy renews its certificate after half of the certificate's lifetime. Disconnect a client
+            // that has not renewed after two thirds of the lifetime, so that it reconnects and fetches a new
+            // certificate.
             let deadline = lifetime.map_or(self.expires, |lifetime| {
                 self.certificate_requested + lifetime * 2 / 3
             });

@@ -1,5 +1,5 @@
-//! The xDS protocol state machine for one stream, without I/O. It turns requests into responses, ordered so that
-//! nothing refers to a resource that the client does not have yet.
+//! The xDS protocol state machine for one stream, without I/O. It turns requests into responses, and orders the
+//! responses so that no resource refers to another resource that the client does not have yet.
 
 use std::sync::Arc;
 
@@ -59,9 +59,9 @@ pub struct Session {
     routes: Subscription,
     secrets: Subscription,
     last_nonce: u64,
-    /// Listeners and routes are held back until the cluster responses up to this nonce are acknowledged. A later
-    /// cluster response holds them back only if it adds clusters, so that constantly changing clusters cannot starve
-    /// them.
+    /// Listeners and routes are held back until the client has acknowledged the cluster responses up to this nonce. A
+    /// later cluster response delays listeners and routes only if it adds new clusters. Otherwise, constantly changing
+    /// clusters could delay them forever.
     barrier: Option<u64>,
     /// True if the client reported clusters that it has from an earlier stream.
     resumed: bool,
@@ -100,7 +100,9 @@ impl Session {
             if !subscription.on_ack(nonce(&request.response_nonce)?, nack)
                 && subscription.in_flight.is_some()
             {
-                // Stale nonce: the request predates the in-flight response, whose ACK will repeat the subscription.
+                // Ignore a request with a stale nonce, which was sent before the client received the in-flight
+                // response. No subscription change is lost, because the client's ACK of that response lists the
+                // subscribed names again.
                 return Ok(());
             }
         }
@@ -172,7 +174,8 @@ impl Session {
         let nonce = self.last_nonce + 1;
         let subscription = self.subscription_mut(kind);
         let should_send = if state_of_the_world && !kind.is_complete() {
-            // For these types, the state-of-the-world protocol cannot express that a resource is absent.
+            // For types other than clusters and listeners, the state-of-the-world protocol cannot express that a
+            // resource is absent, so respond only if a resource changed.
             !change.changed.is_empty()
         } else {
             !change.is_empty() || subscription.response_due
@@ -191,8 +194,8 @@ impl Session {
         let version = subscription.digest();
         self.last_nonce = nonce;
         if kind == Kind::Cluster {
-            // A client that replaces a cluster waits for its endpoints even if they are unchanged (Envoy's cluster
-            // warming).
+            // Resend the endpoints of each changed cluster. After replacing a cluster, a client waits for the cluster's
+            // endpoints even if they are unchanged (Envoy's cluster warming).
             for name in change
                 .changed
                 .iter()
@@ -214,12 +217,14 @@ impl Session {
         })
     }
 
-    /// Returns true if listeners and routes must wait, because they might refer to clusters that the client has not
-    /// acknowledged or whose requested endpoints have not been sent. A client subscribes to a cluster's endpoints
-    /// before it acknowledges the cluster.
+    /// Returns true if listeners and routes must be held back. They are held back while they might refer to a cluster
+    /// that the client has not acknowledged, or to a cluster whose requested endpoints have not been sent. A client
+    /// subscribes to a cluster's endpoints before it acknowledges the cluster, so the requested endpoints are known by
+    /// then.
     fn must_wait(&mut self, view: &mut dyn View) -> bool {
         if !self.clusters.wildcard {
-            // A client that subscribes to clusters by name does so only after it has received its routes.
+            // A client that subscribes to clusters by name learns those names from its routes, so its routes must not
+            // wait for clusters.
             return false;
         }
         if let Some(sent) = self.clusters.in_flight {

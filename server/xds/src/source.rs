@@ -70,8 +70,9 @@ pub trait View {
     fn get(&mut self, kind: Kind, name: &str) -> Option<Arc<Resource>>;
     /// For a type that is looked up by name, returns a counter that increases with every change.
     fn generation(&self, kind: Kind) -> u64;
-    /// For a type that is looked up by name, returns the names that may have changed since `generation`. Returns `None`
-    /// if that is unknown, in which case all subscribed names must be compared.
+    /// For a resource type that is looked up by name, returns the names that may have changed since `generation`.
+    /// Returns `None` if the changes are no longer known, in which case the caller must compare all subscribed
+    /// resources.
     fn changed_since(&self, kind: Kind, generation: u64) -> Option<Vec<Arc<str>>>;
 }
 
@@ -115,8 +116,9 @@ pub trait Workload: Send + Sync + 'static {
     fn renew(&self, _request: &str) {}
 }
 
-/// Maximum number of changed names retained per type. A stream that is further behind compares all of its
-/// subscriptions. 4,096 names take 64 KB of pointers and hold about one second of history under heavy churn.
+/// Maximum number of changed names retained per resource type. A stream that falls further behind compares all of its
+/// subscribed resources instead. 4,096 names take 64 KB of pointers. Under heavy churn, that many changes occur in
+/// about one second.
 const MAX_RETAINED_CHANGES: usize = 4096;
 
 /// A bounded log of recently changed resource names.

@@ -26,7 +26,8 @@ pub(crate) struct InFlight {
 /// The client's state for one resource name.
 #[derive(Clone, Debug)]
 enum ClientResource {
-    /// The client has this version. The resource itself is kept if it is a cluster that was sent on this stream.
+    /// The client has this version of the resource. The second field holds the resource itself, but only for a cluster
+    /// that was sent on this stream.
     Present(u64, Option<Arc<Resource>>),
     /// The client has been notified that the resource does not exist.
     Absent,
@@ -66,7 +67,8 @@ pub(crate) struct Subscription {
     has_named_resources: bool,
     names: BTreeSet<Arc<str>>,
     client_resources: BTreeMap<Arc<str>, ClientResource>,
-    /// Names to send even if the client already has them, because they were just requested or their cluster changed.
+    /// Names of resources to send even if the client already has them. A name is added when the client requests it, or,
+    /// for endpoints, when their cluster changes.
     due: BTreeSet<Arc<str>>,
     /// True if a response must be sent even if it is empty.
     pub response_due: bool,
@@ -76,8 +78,8 @@ pub(crate) struct Subscription {
     /// Names in the in-flight response.
     sent_names: Vec<Arc<str>>,
     acknowledged: Option<u64>,
-    /// Names in NACKed responses that have not been accepted since. For these, the client still has its previous
-    /// version.
+    /// Names of resources that were in NACKed responses and have not been accepted since. The client still uses its
+    /// previous version of each of these resources.
     rejected: BTreeSet<Arc<str>>,
     /// The message of the latest NACK, while any resource remains rejected.
     nack: Option<String>,
@@ -119,8 +121,8 @@ impl Subscription {
         let first = !self.requested;
         self.requested = true;
         let explicit = names.iter().any(|name| name == "*");
-        // For types with a legacy wildcard, an empty list means all resources until the client has subscribed to a
-        // resource by name.
+        // For clusters and listeners, xDS treats an empty list as a wildcard subscription (the legacy wildcard), until
+        // the client has subscribed to a resource by name.
         let wildcard =
             explicit || names.is_empty() && !self.has_named_resources && self.kind.is_complete();
         self.has_named_resources |= !names.is_empty();
@@ -137,7 +139,8 @@ impl Subscription {
         if self.stale {
             self.drop_unsubscribed();
         }
-        // For clusters and listeners, the response is also how the client learns that a resource does not exist.
+        // For clusters and listeners, send a response even if it is empty, because the response is how the client
+        // learns that a requested resource does not exist.
         self.response_due |= self.kind.is_complete() && (first || added);
     }
 
@@ -156,7 +159,7 @@ impl Subscription {
             }
             self.has_named_resources = true;
             let name: Arc<str> = name.as_str().into();
-            // Subscribing again requests that the resource be resent.
+            // If the client subscribes to a name again, the protocol requires the resource to be resent.
             self.due.insert(name.clone());
             self.names.insert(name);
         }
@@ -196,7 +199,8 @@ impl Subscription {
         self.stale = true;
     }
 
-    /// Resends a resource even if the client has it, because its cluster changed and is warming.
+    /// Resends an endpoint resource even if the client already has it. The client needs the endpoints again to finish
+    /// warming a cluster that has changed.
     pub fn resend(&mut self, name: &Arc<str>) {
         if self.is_subscribed(name) {
             self.due.insert(name.clone());
@@ -262,8 +266,8 @@ impl Subscription {
         change
     }
 
-    /// Adds the names for which the client's version differs from the current one. Both maps are sorted, so they are
-    /// merged without lookups.
+    /// Adds to `names` each resource for which the client's version differs from the current version in `all`. `all`
+    /// and the client's resources are both sorted by name, so they are compared in one pass without lookups.
     fn add_differing_names<'a>(&'a self, all: &'a Resources, names: &mut BTreeSet<&'a Arc<str>>) {
         let mut tracked = self.client_resources.iter().peekable();
         for (name, current) in all {
@@ -363,7 +367,8 @@ impl Subscription {
     pub fn mark_sent(&mut self, nonce: u64, view: &mut dyn View, change: &Change) {
         let adds = self.adds(change);
         for resource in &change.changed {
-            // Only clusters are kept, because they may be resent while their removal is deferred.
+            // Keep the resource itself only for clusters, because a deleted cluster may have to be resent while its
+            // removal is deferred.
             let cluster = (self.kind == Kind::Cluster).then(|| resource.clone());
             self.track(
                 resource.name.clone(),
@@ -405,7 +410,8 @@ impl Subscription {
         });
     }
 
-    /// Records missing resources without a response, because the state-of-the-world protocol cannot report them.
+    /// Records that requested resources do not exist, without sending a response. The state-of-the-world protocol has
+    /// no way to report that these resources are missing.
     pub fn mark_absent(&mut self, change: &Change) {
         for name in &change.removed {
             if self.names.contains(name) {
@@ -509,7 +515,8 @@ impl Subscription {
     }
 }
 
-/// The names that may differ from the client's state, in addition to those that are due.
+/// The names of the resources that may differ from what the client has. The names in `Subscription::due` are considered
+/// in addition to these.
 enum Candidates {
     Names(BTreeSet<Arc<str>>),
     All,

@@ -176,7 +176,8 @@ fn endpoint_change_cost_is_independent_of_service_count() {
         "endpoint change for one unscoped workload: {few:?} at 100 services, {many:?} at 2,000 ({:.2}x)",
         many.as_secs_f64() / few.as_secs_f64()
     );
-    // Allow for deeper trees and colder caches. Linear growth would be twenty times slower.
+    // Allow some slowdown for deeper trees and more cache misses. If the cost grew linearly with the number of
+    // services, the large mesh would be twenty times slower.
     assert!(many < few * 6, "{few:?} at 100 services, {many:?} at 2,000");
 }
 

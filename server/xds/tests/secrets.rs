@@ -1,4 +1,5 @@
-//! Tests that a private key is sent only to the gateway pod that serves it or to a client that may read its Secret.
+//! Tests that a private key is sent only to the gateway pod that serves the corresponding certificate, or to a client
+//! that is allowed to read the Secret.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

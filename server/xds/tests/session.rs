@@ -85,7 +85,7 @@ fn sotw_sends_all_clusters_but_only_changed_endpoints() {
         (sent[0].kind, names(&sent[0])),
         (Kind::Cluster, vec!["a", "b"])
     );
-    // The changed cluster's endpoints are resent too, because it waits for them while warming.
+    // The changed cluster's endpoints are resent too, because the client waits for them while it warms the cluster.
     assert_eq!(
         (sent[1].kind, names(&sent[1])),
         (Kind::Endpoint, vec!["a", "b"])
@@ -143,7 +143,7 @@ fn routes_wait_only_for_new_clusters() {
         );
         client.receive(&response, None);
     }
-    // While that response is in flight, the route is pointed to a new cluster.
+    // While the first response is still unacknowledged, point the route to a new cluster.
     world.set_route("r0", "b");
     client.receive(&first, None);
     let second = client
@@ -162,7 +162,7 @@ fn routes_wait_only_for_new_clusters() {
     let kinds: Vec<Kind> = client.drain(&mut world).iter().map(|it| it.kind).collect();
     assert_eq!(kinds, [Kind::Endpoint, Kind::Route, Kind::Cluster]);
 
-    // A new cluster appears while a cluster response is in flight, so it cannot be sent yet.
+    // A new cluster appears while a cluster response is in flight, so the new cluster cannot be sent yet.
     world.set_cluster("b", 1);
     let third = client
         .next(&mut world)
@@ -184,7 +184,7 @@ fn routes_wait_only_for_new_clusters() {
     client.receive(&fourth, None);
     client.drain(&mut world);
 
-    // A cluster that changes constantly does not starve routes.
+    // Constant changes to a cluster must not block route updates indefinitely.
     world.set_cluster("c", 1);
     let fifth = client
         .next(&mut world)
@@ -257,7 +257,8 @@ fn nack_is_recorded_and_not_resent() {
             status.version, before,
             "the active version should be the last one ACKed"
         );
-        // The client keeps a cluster that only the rejected routes would have stopped using.
+        // The client rejects the new route, so its old route stays in use. The cluster that the old route points to
+        // must not be removed.
         world.set_route_text("r0", "b", "bad too");
         world.set_endpoints("b", 1);
         for response in client.exchange(&mut world, |kind| (kind == Kind::Route).then_some("no")) {
@@ -353,7 +354,7 @@ fn missing_resource_is_reported_once() {
         .on_delta(&request(&[], &[], &sent.nonce.to_string()))
         .expect("the request should be valid");
     assert!(world.next(&mut session).is_none());
-    // Subscribing again requests that the resource be resent.
+    // If the client subscribes to a name again, the resource must be resent.
     session
         .on_delta(&request(&["a"], &[], ""))
         .expect("the request should be valid");
@@ -576,7 +577,7 @@ fn run_events(protocol: Protocol, events: &[Event]) -> (Client, World) {
             Event::Reconnect => client.reconnect(),
         }
     }
-    // A NACKed version is not resent, so change every route to replace it.
+    // The server does not resend a version that the client has NACKed, so change every route to give it a new version.
     for route in 0..4 {
         world.touch_route(&format!("r{route}"));
     }
@@ -587,8 +588,8 @@ fn run_events(protocol: Protocol, events: &[Event]) -> (Client, World) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Regardless of missed updates, NACKs and reconnects, both protocols converge to the state of a new client. Along
-    /// the way, no route ever points to a cluster that the client lacks, which the client checks after every response.
+    /// Regardless of missed updates, NACKs and reconnects, both protocols converge to the state of a new client. In
+    /// addition, the client checks after every response that no route points to a cluster that the client lacks.
     #[test]
     fn every_history_converges(events in prop::collection::vec(event(), 0..40)) {
         let (delta, world) = run_events(Protocol::Delta, &events);

@@ -57,8 +57,8 @@ pub struct World {
     timers: BTreeMap<(usize, ObjectKey), Timestamp>,
     schedule_due: bool,
     schedule_at: Option<Timestamp>,
-    /// The scheduler is blocked until the view has reached this revision, so that it sees its own writes. Bindings are
-    /// assumed in the view immediately.
+    /// The scheduler is blocked until the view has reached this revision, so that it sees its own writes. Bindings need
+    /// no such wait, because they are recorded in the view immediately as assumed pods.
     schedule_after: u64,
     pub events: Vec<(String, String)>,
     pub writes: u64,
@@ -94,9 +94,9 @@ pub struct World {
     pub log: Vec<(&'static str, String)>,
     /// Number of writes by each controller.
     pub writes_by_controller: BTreeMap<&'static str, u64>,
-    /// The reason if a write of the last plan was forbidden.
+    /// If the API rejected a write of the last plan as forbidden, the reason.
     forbidden: Option<String>,
-    /// Time of the last node heartbeat in discrete-event time.
+    /// The simulated time of the last node heartbeat.
     last_heartbeat: Timestamp,
     /// The objects that the view currently contains.
     delivered: BTreeSet<Id>,
@@ -276,8 +276,8 @@ impl World {
             .unwrap_or(self.revision)
     }
 
-    /// Executes the first `limit` intents of a plan; a limit below the plan's length simulates a crash. Returns the
-    /// revision that the view must reach before the key may be reconciled again.
+    /// Executes the first `limit` intents (planned writes) of a plan. A limit below the plan's length simulates a
+    /// crash. Returns the revision that the view must reach before the plan's object may be reconciled again.
     fn execute_plan(&mut self, plan: &Plan, limit: usize) -> u64 {
         let mut failed_wave = None;
         let mut intents: Vec<&Intent> = plan.intents.iter().collect();
@@ -345,8 +345,9 @@ impl World {
         }
     }
 
-    /// Returns true if a no-op write is legitimate: another client has already deleted the object or written the same
-    /// status and the view is stale, or the API has recalculated a quota's usage.
+    /// Returns true if there is a legitimate reason why an intent's write had no effect. One reason is a stale view:
+    /// another client has already deleted the object or written the same status. The other reason is that the API
+    /// server has recalculated a quota's usage.
     fn is_superseded(&self, intent: &Intent) -> bool {
         match &intent.action {
             Action::Delete {
@@ -462,12 +463,12 @@ impl World {
             if let Some(key) = bound {
                 self.rejected += 1;
                 self.view.forget_assumed(&key);
-                // The next plan determines when the pod is retried.
+                // Run the scheduler again. Its next plan determines when the pod is retried.
                 self.schedule_due = true;
             }
         }
         self.schedule_at = plan.requeue_after.map(|after| self.now + after);
-        // A plan that stopped early continues immediately.
+        // If the scheduler stopped early and asked to be requeued at once, run it again immediately.
         self.schedule_due |= plan
             .requeue_after
             .is_some_and(|after| after.as_millis() <= 1);

@@ -68,8 +68,8 @@ pub fn run(text: &str) -> Result<String, ScenarioError> {
     Ok(blocks.join("\n\n") + "\n")
 }
 
-/// Runs a scenario once per write, with a leader change after that write, and checks that the final state is the same.
-/// Returns the number of writes.
+/// Runs a scenario once for each write that it performs, each time with a leader change after that write. Checks that
+/// every run ends in the same state as a run without a leader change. Returns the number of writes.
 pub fn crashes(text: &str) -> Result<u64, ScenarioError> {
     let end = |crash_after: Option<u64>| {
         let mut scenario = Scenario::default();
@@ -213,7 +213,7 @@ impl Scenario {
             }
             self.world.settle();
             outcome = Some(self.drain_writes());
-            // The remaining lines were the step's body.
+            // This command consumed the remaining lines of the step as its body.
             break;
         }
         Ok(outcome)
@@ -354,7 +354,8 @@ fn summary(world: &World) -> String {
     let mut counts_by_object: BTreeMap<String, usize> = BTreeMap::new();
     for ((kind, _), object) in &world.objects {
         let mut object = object.clone();
-        // Volume names contain the UID of their claim, which depends on the total number of writes.
+        // Strip the claim's UID from volume names. UIDs depend on the total number of writes, so they differ between
+        // runs.
         let name = stable_name(&object);
         let name = name.split("uid-").next().unwrap_or_default();
         let line = format!("{} {name}", kind.kind());

@@ -132,7 +132,8 @@ impl NaiveStore {
             check_equal("the length of a page", &page.kvs.len(), &state.len().min(2))?;
             check_equal("`more` of a page", &page.more, &(rest > 0))?;
             check_equal("`remaining` of a page", &page.remaining, &(rest as u64))?;
-            // `usize::MAX` fits all keys, and the first key is always returned regardless of its size.
+            // Test both extremes of the byte limit. A limit of `usize::MAX` returns all keys. A limit of 1 returns one
+            // key, because the first key is always returned regardless of its size.
             for (limit_bytes, expected_len) in [(usize::MAX, state.len()), (1, state.len().min(1))]
             {
                 let page = RangeRequest {

@@ -23,7 +23,7 @@ fn change(number: u64) -> UserAction {
     UserAction::Patch(kinds::DAEMON_SET, SET, json!({"spec": spec}))
 }
 
-/// Checks that every node has exactly one ready pod with this image, and that there are no other pods.
+/// Checks that every node has exactly one ready pod with image version `number`, and that there are no other pods.
 fn check_all_nodes_updated(world: &World, number: u64) -> Result<String, String> {
     let nodes = observe::pods_per_node(world, SET);
     let is_covered = nodes.values().all(|it| it.pods == 1 && it.ready == 1);

@@ -232,7 +232,8 @@ pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
     workload.controllers = &["horizontal-pod-autoscaler", "deployment-controller"];
     workload.actions = vec![
         (UserAction::SetCpuUsage("web", 100), Pause::seconds(120)),
-        // Wait for twice the scale-down stabilization window, because a new leader restarts the window.
+        // Wait for twice the scale-down stabilization window, because the window starts again when a new leader takes
+        // over after a crash.
         (UserAction::SetCpuUsage("web", 10), Pause::seconds(640)),
         // Usage equals the target.
         (UserAction::SetCpuUsage("web", 50), Pause::seconds(0)),

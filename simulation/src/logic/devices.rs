@@ -13,7 +13,8 @@ use super::drive::{Pause, Workload, invariant};
 use super::observe;
 
 const APP: &str = "train";
-/// Capacity of each node's `link` device, which claims share. It is lower than the node's number of `card` devices.
+/// Capacity of the `link` device that the claims on a node share. The capacity is lower than the number of `card`
+/// devices on the node.
 const LANES: u64 = 2;
 
 fn object(kind: &str, name: &str, spec: Value) -> Value {

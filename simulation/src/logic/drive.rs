@@ -12,8 +12,8 @@ use trireme_reference_model::cluster::{Machines, Task, World};
 use super::Results;
 use super::action::{UserAction, add_node};
 
-/// Number of crash runs per workload, which determines how long a seed takes. Each seed chooses different crash points,
-/// so many seeds together cover all of them.
+/// Number of runs with a leader crash per workload. This number determines how long a seed takes. Each seed chooses
+/// different crash points, so many seeds together cover all crash points.
 const CRASHES: u64 = 10;
 /// Interval at which rejected user actions are retried.
 const RETRY_S: i64 = 10;
@@ -39,7 +39,7 @@ pub fn invariant(
 /// How long to wait after an action before performing the next one.
 #[derive(Clone, Copy, Debug)]
 pub struct Pause {
-    /// Number of steps of controllers, watches and nodes.
+    /// Number of simulation steps, which are taken by the controllers, watches and nodes.
     pub steps: u64,
     /// Simulated seconds. The cluster settles before time advances.
     pub seconds: i64,
@@ -62,15 +62,15 @@ pub struct Workload {
     pub controllers: &'static [&'static str],
     pub nodes: u64,
     pub cores: &'static str,
-    /// The tasks of applications whose pods run to completion.
+    /// For each application whose pods run to completion, the task that its pods run.
     pub tasks: Vec<(&'static str, Task)>,
     /// The objects that are created before any crash is injected.
     pub objects: Vec<Value>,
     pub actions: Vec<(UserAction, Pause)>,
     /// Time allowed for the cluster to converge after the last action.
     pub convergence_s: i64,
-    /// If true, writes of a crashed leader may arrive late. More pods may then be briefly unavailable than any one
-    /// leader intended.
+    /// If true, the writes of a crashed leader may arrive after the next leader has taken over. The writes of both
+    /// leaders together can then briefly make more pods unavailable than either leader intended.
     pub late_writes: bool,
     pub invariant: Box<dyn Fn() -> Invariant>,
     /// Returns a description of the final state, or an error if it is not the expected one.
@@ -246,7 +246,7 @@ fn run(
     }
 }
 
-/// Runs a workload once without a crash, and then repeatedly with one.
+/// Runs a workload once without a leader crash, and then several times with a leader crash at different points.
 pub fn drive(workload: &Workload, random: &mut ChaCha8Rng, results: &mut Results) {
     let faults = WatchFaults {
         seed: random.random(),

@@ -1,5 +1,6 @@
-//! Ingress status workload: the leader publishes the gateway's addresses in each Ingress, even with a stale view or a
-//! crash midway. Eventually every status is correct and nothing more is written.
+//! Ingress status workload: the leader publishes the gateway's addresses in the status of each Ingress. The leader may
+//! act on a stale view, or crash partway through its writes. Eventually every status must be correct, and the writes
+//! must stop.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;

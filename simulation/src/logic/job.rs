@@ -81,7 +81,8 @@ fn outcome(world: &World) -> Result<String, String> {
     }
     Ok(match verdict {
         Some(Verdict::Complete) => format!("complete, {succeeded} succeeded, {failed} failed"),
-        // The counts are omitted because the number of pods running at the last failure depends on timing.
+        // The description omits the pod counts, because the number of pods that are running when the last failure
+        // occurs depends on timing.
         _ => "failed".to_owned(),
     })
 }
@@ -137,8 +138,8 @@ pub fn completions_and_backoff(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Returns a workload that loses nodes. The disruptions must not count as failures, and no index may run twice at the
-/// same time.
+/// Returns a workload in which nodes are lost while an Indexed Job runs. The disrupted pods must not count as failures,
+/// and two pods with the same index must never run at the same time.
 pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let completions = random.random_range(2..=4);
     let object = job(json!({
@@ -220,8 +221,8 @@ pub fn suspend_and_resume(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Returns a CronJob workload with a random concurrency policy, whose Jobs run for less or more than the one-minute
-/// schedule.
+/// Returns a CronJob workload with a random concurrency policy. The Jobs take either less or more time than the
+/// one-minute interval of the schedule.
 pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
     let policies = ["Allow", "Forbid", "Replace"];
     let policy = policies[random.random_range(0..policies.len())];

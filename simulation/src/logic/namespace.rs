@@ -258,8 +258,11 @@ pub fn resources(random: &mut ChaCha8Rng) -> Workload {
     }
 }
 
-/// Returns a workload of objects that expire after an hour: an Event, counted from its second occurrence; a
-/// CertificateSigningRequest, which is signed first; and a bootstrap token with its signature.
+/// Returns a workload with objects that expire after an hour:
+///
+/// - an Event, whose hour starts at its second occurrence
+/// - a CertificateSigningRequest, which is signed before it expires
+/// - a bootstrap token and its signature
 pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
     let event = json!({
         "apiVersion": "v1", "kind": "Event", "metadata": {"name": "old", "namespace": "default"},

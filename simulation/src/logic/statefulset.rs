@@ -79,9 +79,9 @@ fn workload(name: &'static str, set: Value) -> Workload {
     }
 }
 
-/// Returns a workload whose template and replica count change faster than the controller converges; pods must still be
-/// created and deleted one at a time. It scales down only after converging, because a surplus pod may be deleted while
-/// another pod is unavailable.
+/// Returns a workload whose template and replica count change faster than the controller converges. Pods must still be
+/// created and deleted one at a time. The workload scales down only after the controller has converged, because the
+/// controller may delete a surplus pod while another pod is unavailable.
 pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
     let mut replicas = random.random_range(2..=4);
     let mut workload = workload("ordered StatefulSet", set(replicas, json!({})));
@@ -89,7 +89,7 @@ pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
     for _ in 0..random.random_range(3..=5) {
         let mut pause = Pause::steps(random.random_range(0..=150));
         let action = if random.random_bool(0.6) {
-            // This sometimes returns to an earlier version.
+            // The new image version is sometimes a version that was used earlier.
             newest = (newest + random.random_range(0..=1)) % 4 + 1;
             change(image(newest))
         } else {
@@ -171,7 +171,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=100));
     let is_removed = random.random_bool(0.5);
     let taint = json!([{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]);
-    // Both actions require that the node is powered off first.
+    // The node must be powered off before it is removed or tainted as out of service.
     let decommission = match is_removed {
         true => UserAction::RemoveNode("n2"),
         false => UserAction::Patch(kinds::NODE, "n2", json!({"spec": {"taints": taint}})),
@@ -195,8 +195,8 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Returns a workload that deletes claims that are in use, and scales with a retention policy of `Delete`. Each pod
-/// must end up with its claim.
+/// Returns a workload that deletes PersistentVolumeClaims while they are in use, and scales the StatefulSet with the
+/// claim retention policy `Delete`. In the end, each pod must have its claim.
 pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
     let templates = json!([{
         "metadata": {"name": "data"},

@@ -37,7 +37,7 @@ fn claim(name: &str) -> Value {
     })
 }
 
-/// Returns a pod that mounts the claim with the same name.
+/// Returns a pod called `name` that mounts the PersistentVolumeClaim called `name`.
 fn pod(name: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod",

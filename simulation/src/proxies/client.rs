@@ -138,7 +138,8 @@ pub async fn run(mut client: Client) -> Exit {
     Ok(())
 }
 
-/// Returns the reused connection unless it has been closed. Unsolicited bytes on it are a violation.
+/// Returns the pooled connection for reuse, or `None` if it has been closed. Receiving unsolicited bytes on the idle
+/// connection is a violation.
 async fn still_open(client: &Client, pooled: Option<Connection>) -> Option<Connection> {
     match pooled? {
         Connection::Http1(mut connection) => {

@@ -30,15 +30,16 @@ fn read_prefix(replica: &Replica, prefix: &str) -> anyhow::Result<Vec<KeyValue>>
     Ok(replica.range(&request)?.kvs)
 }
 
-/// Returns true if the cluster is bootstrapped. The `kubernetes` Service is written last, and is part of the mesh.
+/// Returns true if the cluster is bootstrapped, which is the case once the `kubernetes` Service exists. Bootstrapping
+/// writes this Service last, and the Service is part of the mesh.
 pub fn is_bootstrapped(replica: &Replica) -> anyhow::Result<bool> {
     let key = kinds::SERVICE.key("default", "kubernetes");
     let services = read_prefix(replica, &kinds::SERVICE.prefix(Some("default")))?;
     Ok(services.iter().any(|kv| kv.key == key.as_bytes()))
 }
 
-/// Returns a violation for the first object whose last acknowledged write the replica lacks. `written` maps storage
-/// keys to revisions.
+/// Returns a violation for the first object whose last acknowledged write is missing from the replica. `written` maps
+/// storage keys to the revisions of the acknowledged writes.
 pub fn find_lost_write(
     replica: &Replica,
     written: &BTreeMap<String, u64>,

@@ -24,7 +24,7 @@ use crate::sim::Sim;
 
 /// Number of configuration versions in one burst.
 const BURST_VERSIONS: u64 = 20;
-/// Maximum downtime of a proxy. Its clients' connection attempts wait in the meantime.
+/// Maximum downtime of a proxy. While the proxy is down, the connection attempts of its clients remain pending.
 const MAX_DOWN_MS: u64 = 1_500;
 /// Probability per message that a lossy link starts dropping messages.
 const LOSS_RATE: f64 = 0.05;
@@ -257,8 +257,8 @@ impl Faults {
         }
     }
 
-    /// Partitions a server from the other servers, in one or both directions. Proxies that are connected to it
-    /// continue, with stale configuration if it falls behind.
+    /// Partitions a server from the other servers, in one or both directions. Proxies stay connected to the partitioned
+    /// server, so their configuration becomes stale if that server falls behind.
     fn partition_server(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
         let server = self.server();
         let (out, back) =
@@ -352,7 +352,8 @@ impl Faults {
         self.schedule(until_ms, Scheduled::StartUpstream(upstream));
     }
 
-    /// Picks a random link, and marks and returns it if it has no fault and both ends are up.
+    /// Picks a random link. If the link has no fault and both of its ends are up, marks the link as faulty and returns
+    /// it.
     fn healthy_link(&mut self) -> Option<Link> {
         let proxy = self.random.random_range(1..=self.plan.proxies());
         let upstream = self.random.random_range(0..self.upstreams.len());

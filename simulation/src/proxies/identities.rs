@@ -41,7 +41,7 @@ const MESH_NAMESPACE: &str = "istio-system";
 const SLOTS: usize = 4;
 /// Lifetime of a workload certificate.
 const CERTIFICATE_TTL_MS: u64 = 60_000;
-/// Number of faults per run. The fault phase that they make up lasts until after the first certificate renewals.
+/// Number of faults per run. With this many faults, the fault phase lasts until after the first certificate renewals.
 const FAULTS: u32 = 6;
 /// Maximum duration of each of the three stages of a fault.
 const STAGE_MS: u64 = 4_000;
@@ -92,7 +92,8 @@ fn peer_authentication(mode: &str) -> Value {
     )
 }
 
-/// Returns the CA Secret with the in-use annotation, as the leader would set it.
+/// Returns a copy of the CA Secret with the annotation that marks the CA as in use. In a real cluster, the leader sets
+/// this annotation.
 fn in_use(ca: &Value) -> Value {
     let mut marked = ca.clone();
     marked["metadata"]["annotations"] = json!({ CA_IN_USE_ANNOTATION: "true" });
@@ -287,8 +288,9 @@ impl World<'_> {
         self.wait_for_writes()
     }
 
-    /// Switches from PERMISSIVE to STRICT during a rollout. STRICT must be in effect after one fault-free convergence
-    /// period, and later rollouts and faults must not admit plaintext again.
+    /// Switches the mTLS mode from PERMISSIVE to STRICT during a rollout. STRICT must be in effect after the proxies
+    /// have had one convergence period without faults. Later rollouts and faults must not cause plaintext to be
+    /// accepted again.
     fn switch_to_strict(&mut self) -> Result<()> {
         for slot in 0..SLOTS {
             let address = self.pods.borrow()[slot].address;
@@ -320,8 +322,8 @@ impl World<'_> {
             self.switch_to_strict()?;
         }
         let rotation_at = self.random.random_range(0..FAULTS);
-        // In some runs the new CA signs before all proxies trust it. Calls may then fail, but no other property may be
-        // violated.
+        // In some runs, the new CA starts to sign certificates before all proxies trust it. Calls may then fail, but no
+        // other property may be violated.
         let signs_early = self.random.random_bool(0.3);
         for number in 0..FAULTS {
             if number == rotation_at {

@@ -1,9 +1,10 @@
 //! The Kubernetes and Istio objects of the simulation, the changes that users and controllers make to them, and the
 //! meaning of each route version.
 //!
-//! Two Services select the same pods. The route of `main` targets all of them. The route of `switch` targets the subset
-//! of the current color, and the other subset is removed after a switch. Each route version writes its number into a
-//! request header and a response header.
+//! Two Services, `main` and `switch`, select the same pods. Each pod is either blue or green, and each color is a
+//! subset. The route of `main` targets all pods. The route of `switch` targets the subset of the current color. After
+//! the route switches colors, the subset of the previous color is removed. Each route version writes its version number
+//! into a request header and a response header.
 
 use std::net::IpAddr;
 
@@ -30,7 +31,7 @@ pub const PORT: u16 = 80;
 pub const SERVICE_ADDRESS: [u8; 4] = [10, 43, 0, 10];
 /// Header that records which route version handled a request.
 pub const VERSION_HEADER: &str = "x-configuration";
-/// Minimum number of ready hosts that endpoint churn leaves.
+/// Endpoint churn always leaves at least this many hosts ready.
 const MIN_READY_HOSTS: usize = 4;
 
 pub fn host(service: &str) -> String {
@@ -62,7 +63,8 @@ const OVERSIZED_RING: u64 = 9_000_000;
 /// The ways in which an object can be invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invalid {
-    /// The first route of a VirtualService is one that proxies would NACK. The servers must omit it.
+    /// The first route of a VirtualService is invalid, and proxies would NACK it. The servers must omit that route from
+    /// the configuration that they send.
     Route,
     /// A DestinationRule produces clusters that proxies must NACK.
     Cluster,

@@ -71,7 +71,7 @@ struct Subscriptions {
     nonces: BTreeMap<Kind, String>,
 }
 
-/// Resource types that are subscribed to by name, as referenced by other resources.
+/// The resource types to which an observer subscribes by name. The names come from references in other resources.
 const BY_NAME: [Kind; 3] = [Kind::Endpoint, Kind::Route, Kind::Secret];
 
 pub async fn run(observer: Observer) -> Exit {
@@ -224,7 +224,8 @@ async fn stream_resources(
     }
 }
 
-/// Returns the name inside a resource. State-of-the-world responses carry it nowhere else.
+/// Returns the name that is encoded in a resource. A state-of-the-world response does not list resource names
+/// separately.
 fn name_in(kind: Kind, any: &Any) -> Option<String> {
     use trireme_xds::pb::envoy::config;
     use trireme_xds::pb::envoy::extensions::transport_sockets::tls::v3::Secret;

@@ -19,7 +19,8 @@ pub const CONNECT_TIMEOUT_MS: u64 = 200;
 pub const SERVERS: u64 = 3;
 /// Maximum time for which messages between a proxy and an upstream are delayed.
 pub const MAX_HOLD_MS: u64 = 1_000;
-/// Tolerance for an outlier detection sweep, which runs at the first clock check after it is due.
+/// Maximum delay of an outlier detection sweep. A sweep can be late because it runs only when the proxy next checks the
+/// clock after the sweep is due.
 const SWEEP_LATE_MS: u64 = 3;
 
 /// The load balancing policy.
@@ -72,7 +73,7 @@ pub struct Plan {
     pub upstreams: usize,
     /// Number of clients per proxy.
     pub clients: u64,
-    /// Number of those clients that use HTTP/2.
+    /// Number of clients per proxy that use HTTP/2.
     pub clients_http2: u64,
     /// Whether the upstreams of `main` and of `switch` use HTTP/2.
     pub upstream_http2: [bool; 2],
@@ -160,8 +161,8 @@ impl Plan {
         self.roles.len() as u64
     }
 
-    /// Returns the maximum transit time of a message without faults: the link latency plus the steps in which it is
-    /// sent and read.
+    /// Returns the maximum transit time of a message without faults: the link latency plus two simulation steps, one to
+    /// send the message and one to read it.
     pub fn transit_ms(&self) -> u64 {
         self.latency_ms + 2
     }

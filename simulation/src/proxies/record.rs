@@ -70,7 +70,7 @@ impl Record {
         recorded.versions.push(version);
     }
 
-    /// Records the start of a proxy outage. The sampler ends it when the proxy is ready again.
+    /// Records the start of a proxy outage. The sampler records the end of the outage when the proxy is ready again.
     pub fn outage(&self, proxy: u64) {
         self.lock().traffic.outages.push(Outage {
             proxy,
@@ -108,7 +108,8 @@ impl Record {
 
     pub fn released(&self, proxy: u64, upstream: usize) {
         if let Some((_, until_ms)) = self.lock().holds.get_mut(&(proxy, upstream)) {
-            // A segment that was lost just before the repair is retransmitted this much later.
+            // Extend the delay by one retransmission timeout, because a segment that was lost just before the link was
+            // repaired arrives only when it is retransmitted.
             *until_ms = now_ms() + RETRANSMIT_TIMEOUT.as_millis() as u64;
         }
     }

@@ -38,15 +38,15 @@ pub struct Sampler {
     last: BTreeMap<(u64, &'static str), Sample>,
     /// The latest state of each cluster in the current process of each proxy.
     states: BTreeMap<(u64, &'static str), (u64, Arc<ClusterState>)>,
-    /// States of removed clusters, which may have been recreated since. Requests that started on an old state continue
-    /// on it.
+    /// The `ClusterState`s of clusters that were removed, and that may have been recreated since. A request that
+    /// started with an old `ClusterState` keeps using it.
     removed_states: BTreeMap<(u64, &'static str), Vec<Arc<ClusterState>>>,
     /// The latest configuration of each cluster, and the times at which it changed.
     changes: BTreeMap<(u64, &'static str), (Arc<Cluster>, Vec<u64>)>,
 }
 
-/// How long a connection can outlive its pool after a configuration change: it may still be connecting for a pending
-/// request, which it then serves.
+/// How long a connection can outlive its pool after a configuration change. The connection may still be connecting on
+/// behalf of a pending request, and then serves that request.
 const CONNECTION_LINGER_MS: u64 = CONNECT_TIMEOUT_MS + ROUTE_TIMEOUT_MS;
 
 fn breaker_usage(state: &ClusterState) -> BreakerCounts {
@@ -66,7 +66,8 @@ impl Sampler {
                 end_outage(*id, record);
             }
             let (live, received) = (instance.shared.live(), instance.shared.snapshot());
-            // A proxy that started while a cluster was invalid has no earlier valid version to keep.
+            // If a proxy started while the configuration of a cluster was invalid, the proxy has no earlier valid
+            // version of that cluster to keep. A route may then refer to the missing cluster.
             let has_nacked = || instance.shared.control_plane().rejected > 0;
             let dangling = dangling(&live).filter(|name| *name != cluster(MAIN) || !has_nacked());
             for name in CLUSTERS {
@@ -137,7 +138,8 @@ impl Sampler {
             .sum()
     }
 
-    /// Returns the number of configuration changes of a cluster that are recent enough for old connections to remain.
+    /// Returns the number of times that a cluster's configuration has changed so recently that connections from before
+    /// the change may still be open.
     fn changes(&mut self, key: (u64, &'static str), state: Option<&Arc<ClusterState>>) -> u32 {
         if let Some(state) = state {
             let first = || (state.config.clone(), Vec::new());
@@ -218,8 +220,8 @@ fn sample(
     received: &Snapshot,
     names: &Names,
 ) -> Sample {
-    // Use the endpoints that the proxy received, not those that it derived. If the endpoints resource of an existing
-    // cluster was removed, the proxy keeps its previous hosts.
+    // Use the endpoints that the proxy received over xDS, not the host list that the proxy derived from them. If the
+    // endpoints resource of an existing cluster was removed, the proxy keeps the cluster's previous hosts.
     let configured = received.clusters.get(full_name);
     let endpoints = configured.and_then(|cluster| received.endpoints_of(cluster));
     let assigned = endpoints

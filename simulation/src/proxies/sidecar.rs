@@ -32,8 +32,8 @@ use crate::machine;
 use crate::server::API_PORT;
 use crate::sim::{Exit, TcpStream};
 
-/// The service accounts, each with a Service of the same name. They share a namespace, so only an endpoint's own
-/// identity distinguishes them.
+/// The service accounts, each with a Service of the same name. They are in the same namespace, so a client can tell
+/// them apart only by the service account in an endpoint's identity.
 pub const ACCOUNTS: [&str; 2] = ["web", "bank"];
 pub const APPLICATION_PORT: u16 = 8_080;
 const INBOUND_PORT: u16 = 15_006;
@@ -43,9 +43,10 @@ const THINK_MS: u64 = 800;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between certificate checks, and between attempts of a plaintext client.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum remaining lifetime of a one-minute certificate when there are no faults. A proxy renews it after half of its
-/// lifetime. The limit is above 20 s so that the check fails if renewal happens only when a server closes the xDS
-/// stream, after two thirds of the lifetime.
+/// Minimum remaining lifetime of a one-minute certificate when there are no faults. A proxy should renew its
+/// certificate after half of the lifetime. A server also triggers a renewal by closing the xDS stream after two thirds
+/// of the lifetime, when 20 s remain. The limit is above 20 s, so that the check fails if the proxy renews only at that
+/// later point.
 const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(25);
 const PIPE_BYTES: usize = 16 << 10;
 
@@ -112,7 +113,8 @@ pub async fn plaintext_client(pods: Vec<IpAddr>) -> Exit {
             let stream = TcpStream::connect(SocketAddr::new(address, INBOUND_PORT)).await?;
             call(stream, None, ACCOUNTS[0]).await
         };
-        // If the request gets through, the application reports it.
+        // Ignore the result. If the plaintext request gets through, the application that receives it reports it to the
+        // monitor.
         let _ = timeout(CALL_TIMEOUT, attempt).await;
         sleep(POLL_INTERVAL).await;
     }
@@ -277,7 +279,8 @@ impl Net for Intercepted {
         }
         Box::pin(async move {
             let (local, other) = tokio::io::duplex(PIPE_BYTES);
-            // Connections from the proxy to its own application have a distinct source address.
+            // The proxy sets a source address only on connections to its own application, which is how these
+            // connections are recognized.
             if options.source.is_some() {
                 spawn_local(self.pod.clone().serve_application(other));
             } else {

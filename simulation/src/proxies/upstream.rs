@@ -94,8 +94,8 @@ impl Upstream {
         }
     }
 
-    /// Returns the response for the current behaviour, or `None` to close the connection without one. A stalling
-    /// upstream never returns.
+    /// Returns the response for the upstream's current behaviour, or `None` if the connection must be closed without a
+    /// response. If the upstream is stalling, this function never returns.
     async fn respond(&self, index: usize) -> Option<PlannedResponse> {
         let color = color_of(self.number);
         let full = |status| {

@@ -1,5 +1,5 @@
-//! A minimal HTTP/1.1 reader for the simulated clients and upstreams. It is handwritten so that they can misbehave in
-//! ways that a library would prevent.
+//! A minimal HTTP/1.1 reader for the simulated clients and upstreams. The reader is handwritten so that the clients and
+//! upstreams can misbehave in ways that an HTTP library would prevent.
 
 use std::io;
 

@@ -1,9 +1,10 @@
-//! The client that writes the cluster's objects on behalf of users and controllers. It writes them sequentially, in
-//! queue order, through the API of any responsive server.
+//! The client that writes the cluster's objects on behalf of users and controllers. It writes the objects sequentially,
+//! in queue order, through the API of any responsive server.
 //!
-//! Each write is a compare-and-swap on the object's revision or its absence, and there is no other writer. A write with
-//! an unknown outcome can therefore simply be retried. Either the retry takes effect and the first attempt never can,
-//! or it conflicts and the object must already have the desired content.
+//! Each write is a compare-and-swap that expects either a specific revision of the object or no object, and there is no
+//! other writer. A write with an unknown outcome can therefore simply be retried. If the retry succeeds, the first
+//! attempt can no longer take effect. If the retry conflicts, the first attempt took effect, so the object must already
+//! have the desired content.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -34,7 +35,8 @@ const SEQUENCE_ANNOTATION: &str = "simulation/write";
 #[derive(Clone)]
 pub struct PendingWrite {
     pub object: Value,
-    /// The route version that this write introduces. Its start time is when the write is first sent.
+    /// The route version that this write introduces. The start time of the version is the time at which the write is
+    /// first sent.
     pub version: Option<Version>,
     /// If true, only the status subresource is written.
     pub status: bool,
@@ -97,7 +99,8 @@ impl WriteQueue {
         self.lock().written.clone()
     }
 
-    /// Waits for the oldest write, which stays in the queue until it is finished.
+    /// Waits until the queue is not empty, and returns the oldest write. The write stays in the queue until it is
+    /// finished.
     async fn first(&self) -> PendingWrite {
         loop {
             let first = self.lock().waiting.front().cloned();
@@ -289,7 +292,8 @@ impl WriterState {
         }
     }
 
-    /// Sends a request and returns a definite response. Otherwise, fails over to the next server and returns `None`.
+    /// Sends a request, and returns the response if it gives a definite outcome. If there is no such response, fails
+    /// over to the next server and returns `None`.
     async fn send(
         &mut self,
         method: &str,

@@ -54,16 +54,16 @@ pub fn run(runtime: &Runtime, tasks: &LocalSet) -> u64 {
     })
 }
 
-/// Keeps a timer registered. Without one, the runtime would park until it is woken, and would ignore the simulated
-/// futex timeout.
+/// Keeps a timer registered with the runtime. A runtime without any timer would park until it is explicitly woken, and
+/// would ignore the simulated futex timeout.
 pub async fn keep_timer_registered() {
     loop {
         tokio::time::sleep(Duration::from_secs(3_600)).await;
     }
 }
 
-/// Intercepts a futex call, or returns `None` if the kernel should handle it. A wait by a host's runtime returns a
-/// timeout immediately, without advancing time, and the host yields to the simulator.
+/// Intercepts a futex call, or returns `None` if the kernel should handle the call. When a host's runtime waits on a
+/// futex, the call immediately reports a timeout without advancing time, and the host yields to the simulator.
 ///
 /// # Safety
 /// `until` must be null or point to a valid `timespec`.

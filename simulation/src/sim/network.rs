@@ -28,7 +28,8 @@ thread_local! {
     static NETWORK: RefCell<Network> = RefCell::new(Network::default());
 }
 
-/// Calls `act` with mutable access to the network. Wakers that it triggers are called only after the borrow has ended.
+/// Calls `act` with mutable access to the network. If `act` wakes any tasks, their wakers are called only after the
+/// network is no longer borrowed.
 pub fn with<R>(act: impl FnOnce(&mut Network) -> R) -> R {
     let (result, woken) = NETWORK.with_borrow_mut(|network| {
         let result = act(network);
@@ -154,7 +155,8 @@ impl Network {
         })
     }
 
-    /// Returns the time of the next event, and the host to run unless the event is a packet arrival.
+    /// Returns the time of the next event and the host that is due to run then. The host is `None` if the event is a
+    /// packet arrival.
     pub fn next(&self) -> (u64, Option<usize>) {
         let event = self.events.peek();
         let event_ns = event.map_or(u64::MAX, |Reverse((at_ns, ..))| *at_ns);

@@ -18,7 +18,7 @@ const WINDOW_BYTES: usize = 256 << 10;
 const FIRST_PORT: u64 = 32_768;
 const PORTS: u64 = 28_000;
 
-/// A TCP segment. Data written at the same instant is coalesced into one.
+/// A TCP segment. All data that is written at the same instant is coalesced into a single segment.
 #[derive(Default)]
 struct Segment {
     bytes: BytesMut,
@@ -34,7 +34,7 @@ struct Pipe {
     /// Send time and arrival time of the latest segment.
     sent_ns: u64,
     arrives_ns: u64,
-    /// Nothing arrives before this time, because a retransmission is pending.
+    /// No segment in this direction arrives before this time, because a retransmission is pending.
     delayed_ns: u64,
     arrived: VecDeque<Bytes>,
     /// Number of bytes that are sent but not yet read.

@@ -25,7 +25,8 @@ pub struct Options {
     /// Duration of each create measurement, in seconds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Number of rounds per measurement. Reports the median, or the mean for CPU time.
+    /// Number of rounds per measurement. The result is the median of the rounds, except for CPU time, where it is the
+    /// mean.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Number of objects in the list measurements.
@@ -34,7 +35,8 @@ pub struct Options {
     /// Number of clients that watch the same objects, each on its own connection.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     watchers: u16,
-    /// Number of events sent to the watchers in sequence. With fewer than 100, p99 equals the maximum.
+    /// Number of events to send to the watchers, one after the other. With fewer than 100 events, the p99 latency
+    /// equals the maximum.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u16).range(1..))]
     events: u16,
     /// Number of stored objects when memory is measured.
@@ -63,7 +65,8 @@ const DOCUMENTS: [(&str, &str, &str); 4] = [
     ("OpenAPI v3 of a group", "/openapi/v3/apis/apps/v1", JSON),
     ("OpenAPI v2", "/openapi/v2", JSON),
 ];
-/// Number of list requests per measurement. `DOCUMENT_READS` is the number of document requests.
+/// `LISTS` is the number of list requests per measurement. `DOCUMENT_READS` is the number of requests for each
+/// discovery or OpenAPI document.
 const LISTS: u32 = 5;
 const DOCUMENT_READS: u32 = 100;
 
@@ -123,7 +126,7 @@ async fn creates(options: &Options, load: &mut Load) -> anyhow::Result<Vec<Metri
     let median_of = |part: fn(&Cost) -> f64| median(costs.iter().map(part).collect());
     let millis = |millis: f64| Duration::from_secs_f64(millis / 1e3);
     let label = format!("a create by {} clients", options.clients);
-    // Use the mean, because the median could exclude storage compactions.
+    // Report the mean CPU time. Storage compactions run only in some rounds, so the median could omit their cost.
     let sum = |part: fn(&Cost) -> f64| costs.iter().map(part).sum::<f64>();
     let cpu = millis(sum(|it| it.cpu_us * it.per_second) / sum(|it| it.per_second) / 1e3);
     Ok(vec![

@@ -146,7 +146,8 @@ impl ControlPlane {
         self.servers.iter().map(Process::cpu_nanos).sum()
     }
 
-    /// Waits until the servers' CPU usage is stable. Returns that idle usage in CPU nanoseconds per second.
+    /// Waits until the servers' CPU usage is stable, and returns the stable value as their idle usage, in CPU
+    /// nanoseconds per second.
     pub async fn settle(&self) -> anyhow::Result<f64> {
         let deadline = Instant::now() + TIMEOUT;
         let mut before = f64::INFINITY;

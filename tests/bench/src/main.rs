@@ -53,7 +53,8 @@ enum Benchmark {
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
     if matches!(arguments.what, Benchmark::Mesh(_)) {
-        // Unshare namespaces before any other thread starts, because existing threads would stay outside.
+        // Enter the private Linux namespaces before any other thread starts, because threads that already exist would
+        // stay in the original namespaces.
         mesh::isolate()?;
     }
     let threads = match &arguments.what {
@@ -84,7 +85,8 @@ fn main() -> anyhow::Result<()> {
     }
 }
 
-/// Runs `work` until SIGINT or SIGTERM arrives. Dropping the future then cleans up its resources.
+/// Runs `work` until it completes, or until SIGINT or SIGTERM arrives. On a signal, `work` is dropped, which cleans up
+/// its resources.
 async fn until_interrupted<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -44,10 +44,11 @@ pub struct Options {
     /// Number of endpoint changes to measure at each Service count.
     #[arg(long, default_value_t = 200)]
     endpoint_changes: u32,
-    /// Service counts, in ascending order. Memory and route changes are measured at the second count.
+    /// Numbers of Services to measure with, in ascending order. Proxy memory and route changes are measured only with
+    /// the second number in the list.
     #[arg(long, value_delimiter = ',', default_value = "100,1000,5000")]
     services: Vec<usize>,
-    /// Number of workloads whose certificates are renewed, at the second Service count.
+    /// Number of workloads whose certificates are renewed. Renewals are measured with the second value of --services.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=4000))]
     workloads: u16,
     /// Measure only certificate renewals.
@@ -67,8 +68,8 @@ const FIRST_PORTS: Ports = Ports {
 const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 /// CIDR of the Service endpoints. All of its addresses are routed locally.
 const ENDPOINTS: &str = "10.96.0.0/11";
-/// Number of route changes timed without a Sidecar resource. They are slower, because every proxy receives the full
-/// configuration.
+/// Number of route changes that are timed without a Sidecar resource. The number is small because these changes are
+/// slower: every proxy receives the full configuration.
 const UNSCOPED_CHANGES: u64 = 5;
 
 /// Moves this process into private network and mount namespaces, so that the benchmark leaves the host unchanged.
@@ -218,7 +219,8 @@ async fn measure_at_scale(
     pods: &mut Pods,
     sidecars: &mut [SidecarProxy],
 ) -> anyhow::Result<Report> {
-    // Start new proxies, so that memory left over from scaling up is not counted.
+    // Measure newly started proxies, so that the result excludes memory that the existing proxies retained while the
+    // number of Services grew.
     let mut fresh = Vec::new();
     for namespace in [objects::NAMESPACE, objects::UNSCOPED_NAMESPACE] {
         let mut sidecar = pods.start(namespace)?;

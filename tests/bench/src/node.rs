@@ -69,7 +69,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 }
 
 async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
-    // Run this first, before a cluster competes for the cores.
+    // Measure container startup first, before the cluster starts and competes for the CPU cores.
     let mut metrics = containers::measure(options.containers).await?;
     let cluster = Cluster::up(options.servers).await?;
     eprintln!("bench: started a cluster with {} servers", options.servers);

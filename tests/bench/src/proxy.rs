@@ -26,8 +26,8 @@ pub struct Options {
     /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 1)]
     seconds: u64,
-    /// Number of alternating rounds per system; medians are reported. Many short rounds even out the speed changes of a
-    /// shared host.
+    /// Number of rounds per system. The systems take turns, and the medians are reported. Many short rounds even out
+    /// the performance fluctuations of a shared host.
     #[arg(long, default_value_t = 15)]
     rounds: usize,
     /// Number of concurrent connections.
@@ -87,7 +87,8 @@ pub struct Row {
     rounds: Vec<(Protocol, Vec<Measurement>)>,
     idle_bytes: u64,
     with_connections_bytes: u64,
-    /// Median latency at [`LATENCY_RATE`] per round, minus the latency of the upstream alone.
+    /// Added latency in each round: the median latency through the proxy at [`LATENCY_RATE`], minus the latency of
+    /// direct requests to the upstream.
     added_us: Vec<f64>,
 }
 

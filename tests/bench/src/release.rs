@@ -1,8 +1,9 @@
-//! Release regression benchmark. Runs the same REST load over TLS against a released binary and the current one, with
-//! three server processes each and data on the same disk.
+//! Release regression benchmark. Runs the same REST load over TLS against a released binary and the current binary,
+//! with three server processes each and data on the same disk.
 //!
-//! Measurements alternate between the two, so that host noise affects both alike. The result is the median ratio of
-//! adjacent measurements. Comparing a binary with itself shows the noise level.
+//! Measurements alternate between the two binaries, so that host noise affects both alike. Each measurement is compared
+//! with the adjacent measurement of the other binary, and the result is the median of these ratios. Comparing a binary
+//! with itself shows the noise level.
 
 pub mod client;
 pub mod load;
@@ -74,7 +75,8 @@ async fn measure(options: &Options) -> anyhow::Result<Report> {
     }
     let mut report = Report::default();
     for round in 0..options.rounds {
-        // Alternate the order too, because each measurement is affected by the one before it.
+        // Alternate which binary is measured first in a round, because each measurement is affected by the previous
+        // measurement.
         let order = if round % 2 == 0 { [0, 1] } else { [1, 0] };
         for (write, name) in [(Write::Create, "creates"), (Write::Update, "updates")] {
             for &clients in &options.clients {
@@ -149,7 +151,8 @@ async fn idle(options: &Options, sides: &[Load], report: &mut Report) -> anyhow:
             let percent = (after[side] - before[side]) as f64 / 1e7 / seconds;
             let name = format!("idle with {} objects: % of a core", options.objects);
             report.add(&name, RegressionDirection::More, 2, side, percent);
-            // Memory usage depends on which server was the leader, so compare the servers by rank.
+            // Memory usage depends on which server was the leader. Sort the servers by memory usage, so that the
+            // largest is compared with the largest, and so on.
             let mut resident = sides[side].plane.resident_bytes()?;
             resident.sort_unstable_by(|one, other| other.cmp(one));
             for (bytes, rank) in resident.into_iter().zip(["largest", "second", "third"]) {

@@ -2,10 +2,14 @@
 //! Kubernetes `scheduler_perf` suite.
 //!
 //! The servers are `trireme server` processes with fsync, all objects are created through their API, and each workload
-//! gets a new control plane. Nodes have no agent, so pods are bound but never run. The `schedulerName` of the measured
-//! pods refers to a profile that does not exist yet. Timing starts when a ConfigMap adds the profile and stops when the
-//! API lists no unscheduled pod. The same pods are also scheduled in-process without an API, so that the difference
-//! shows the I/O cost.
+//! gets a new control plane. Nodes have no agent, so pods are bound but never run.
+//!
+//! The `schedulerName` of the measured pods refers to a scheduler profile that does not exist yet, so the pods stay
+//! pending after they are created. Timing starts when a ConfigMap adds the profile, and stops when the API lists no
+//! unscheduled pod.
+//!
+//! The same pods are also scheduled in-process without an API. The difference between the two results shows the I/O
+//! cost.
 
 mod cluster;
 mod decisions;

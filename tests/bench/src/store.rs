@@ -28,8 +28,8 @@ pub struct Options {
     /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Number of alternating rounds per system and client count. Reports medians, including the median ratio of
-    /// adjacent measurements.
+    /// Number of rounds for each system and client count. The systems take turns. The results are the median for each
+    /// system, and the median ratio between back-to-back measurements of the two systems.
     #[arg(long, default_value_t = 7)]
     rounds: usize,
     /// Connect clients to all members instead of only the leader.

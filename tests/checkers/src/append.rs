@@ -1,7 +1,9 @@
-//! Checker for the list-append workload. Every read must return a prefix of one common list. An append must be in that
-//! list from the moment it is acknowledged, and appends must appear in real-time order.
+//! Checker for the list-append workload. Every read must return a prefix of one common list. An appended value must be
+//! in that list from the moment the append is acknowledged, and values must appear in the real-time order of their
+//! appends.
 //!
-//! For a single list these conditions are equivalent to linearizability, and need one pass instead of a search.
+//! For a single list, these conditions are equivalent to linearizability. They can be checked in one pass over the
+//! history, whereas checking linearizability in general requires a search.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::Outcome;
 
-/// A client operation on the list. Positions in the history serve as time.
+/// A client operation on the list. Its invocation and completion times are expressed as positions in the history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     pub invoked: usize,
@@ -139,8 +141,8 @@ fn check_read_lengths(
     started.sort_unstable();
     let (mut ended, mut acknowledged) = (ended.iter().peekable(), acknowledged.iter().peekable());
     let mut before = 0;
-    // Among the elements that the read must contain, the one with the highest index. An element that no read contains
-    // sorts last.
+    // Among the elements that the read must contain, the element with the highest index in the common list. An element
+    // that appears in no read has no index, and is treated as the highest.
     let mut required: Option<(usize, u64)> = None;
     for (invoked, found) in started {
         while let Some((_, length)) = ended.next_if(|(returned, _)| *returned < invoked) {

@@ -39,8 +39,8 @@ impl Client {
         }
     }
 
-    /// Applies a state-of-the-world response. For a `complete` type, resources that are not listed are removed. For
-    /// other types, only the listed resources are affected.
+    /// Applies a state-of-the-world response. If `complete` is true, the response lists all resources of its type, so
+    /// any resource that is not listed is removed. Otherwise, only the listed resources are affected.
     pub fn apply_state_of_the_world(
         &mut self,
         kind: &str,
@@ -218,7 +218,7 @@ pub fn check_route_versions(
 const OVERFLOW: &str = "overflow";
 
 /// Checks that every request during a control plane outage succeeded or was rejected by a circuit breaker, and that
-/// each of the proxies served at least one.
+/// each proxy served at least one request.
 pub fn check_outage(
     outage: ControlPlaneOutage,
     proxies: u64,

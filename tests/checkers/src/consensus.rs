@@ -79,11 +79,12 @@ pub fn check_states(observations: &[Applied]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that the cluster version is the same on all servers at an index and never decreases, because the log may
-/// contain commands of that version.
+/// Checks that all servers have the same cluster version at the same log index, and that the version never decreases.
+/// It must not decrease because the log may already contain commands that require the higher version.
 pub fn check_cluster_versions(observations: &[VersionObservation]) -> Result<(), Violation> {
     let mut in_order = observations.to_vec();
-    // Sort the highest version of each index first, so that a lower one at the same index counts as a decrease.
+    // Among the observations at the same log index, sort the highest version first. A lower version at that index is
+    // then detected as a decrease.
     in_order.sort_by_key(|observed| (observed.index, std::cmp::Reverse(observed.level)));
     let mut before = 0;
     for VersionObservation {

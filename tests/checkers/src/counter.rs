@@ -1,10 +1,11 @@
-//! Checker for the counter workload. A read must return at least the sum of the adds acknowledged before it was
-//! invoked, and at most the sum of the adds that may have taken effect before it completed. Reads must be monotonic.
+//! Checker for the counter workload. A read must return at least the sum of the increments that were acknowledged
+//! before the read was invoked, and at most the sum of the increments that may have taken effect before the read
+//! completed. Reads must be monotonic.
 
 use crate::history::Outcome;
 
-/// A client operation on the counter. Positions in the history serve as time, and `returned` is `usize::MAX` if there
-/// was no response.
+/// A client operation on the counter. `invoked` and `returned` are positions in the history, which are used as
+/// timestamps. `returned` is `usize::MAX` if there was no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub invoked: usize,

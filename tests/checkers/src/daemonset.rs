@@ -33,7 +33,7 @@ pub enum Violation {
     },
 }
 
-/// Checks that each node has at most one pod, or two if the update surges.
+/// Checks that each node has at most one pod of the DaemonSet, or at most two pods if `maxSurge` is greater than 0.
 pub fn one_pod_per_node(by_node: &BTreeMap<String, NodePods>, surge: i64) -> Result<(), Violation> {
     let allowed = if surge > 0 { 2 } else { 1 };
     match by_node

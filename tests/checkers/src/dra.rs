@@ -10,7 +10,8 @@ pub struct Allocation {
     pub device: String,
     /// The node that the device is on.
     pub node: String,
-    /// The allocated amount. `capacity` is the device's total. Both are 1 for an exclusive device.
+    /// `share` is the amount that is allocated to the claim, and `capacity` is the total capacity of the device. Both
+    /// are 1 for an exclusive device.
     pub share: u64,
     pub capacity: u64,
     /// The pods that the claim is reserved for.

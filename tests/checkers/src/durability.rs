@@ -53,8 +53,9 @@ pub fn check(acknowledged: &[Write], stored: &[Write]) -> Result<(), Violation> 
     Ok(())
 }
 
-/// Checks that the store has the latest acknowledged write of each key. This applies when each key has a single writer
-/// with no pending write. Both maps contain revisions by key, and the store may have additional keys.
+/// Checks that the store has the latest acknowledged write of each key. The check is valid only if each key has a
+/// single writer, and that writer has no write in flight. Both maps contain revisions by key, and the store may have
+/// additional keys.
 pub fn check_newest(
     acknowledged: &BTreeMap<String, u64>,
     stored_revisions: &BTreeMap<String, u64>,

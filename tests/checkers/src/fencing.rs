@@ -1,5 +1,6 @@
-//! Checker for leases with fencing tokens. A lease has one holder at a time, each later holder has a greater token, and
-//! a guarded resource never accepts an older holder's write after a newer one's.
+//! Checker for leases with fencing tokens. A lease has one holder at a time, and each new holder has a greater token
+//! than the previous holder. Once a guarded resource has accepted a write from a holder, it never accepts a write from
+//! an earlier holder.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Checker for gang scheduling: no pod of a group is bound until enough of them fit.
+//! Checker for gang scheduling: no pod of a group is bound until the group's minimum number of pods fit in the cluster.
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("only {placed} pods of a group are bound, but its minimum is {least}")]
@@ -7,8 +7,8 @@ pub struct PartialGang {
     pub least: i64,
 }
 
-/// Checks that either none or at least the minimum number of a group's pods are bound. This holds between scheduler
-/// plans as long as no pods are deleted.
+/// Checks that the number of bound pods in a group is either zero or at least the group's minimum. This holds whenever
+/// no scheduler plan is partially applied, as long as no pods are deleted.
 pub fn all_or_none(placed: i64, least: i64) -> Result<(), PartialGang> {
     if placed > 0 && placed < least {
         return Err(PartialGang { placed, least });

@@ -38,7 +38,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// One event of a history. Its position in the history serves as time.
+/// One event of a history. The event's position in the history is used as its timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     pub client: u64,

@@ -20,7 +20,7 @@ pub struct Progress {
     pub failed: i64,
     /// Number of active pods.
     pub active: i64,
-    /// Number of pods that actually succeeded on the nodes.
+    /// Number of pods that actually succeeded on the nodes, regardless of what the Job's status reports.
     pub done: i64,
     pub verdict: Option<Verdict>,
 }
@@ -93,8 +93,8 @@ pub fn within_limits(progress: &Progress, limits: &Limits) -> Result<(), Violati
             completions,
         });
     }
-    // When one pod exceeds the backoff limit, the pods that run concurrently with it fail too, so up to `parallelism`
-    // further failures are allowed.
+    // When a pod failure exceeds the backoff limit, the Job's other running pods fail too. Up to `parallelism` failures
+    // beyond the limit are therefore allowed.
     if failed > back_off + parallelism {
         return Err(Violation::TooManyFailures {
             failed,
@@ -105,7 +105,7 @@ pub fn within_limits(progress: &Progress, limits: &Limits) -> Result<(), Violati
     counted_once(progress)
 }
 
-/// Checks that no succeeded pod is counted twice. This holds under any pod disruption.
+/// Checks that no succeeded pod is counted twice. This property must hold even when pods are disrupted.
 pub fn counted_once(progress: &Progress) -> Result<(), Violation> {
     let Progress {
         succeeded, done, ..
@@ -124,7 +124,8 @@ pub fn is_final(before: Option<Verdict>, now: Option<Verdict>) -> Result<(), Vio
     }
 }
 
-/// Checks that no completion index runs twice on the nodes. This applies to a Job that replaces only terminated pods.
+/// Checks that no two pods with the same completion index are running on the nodes. The check applies to a Job that
+/// replaces a pod only after the pod has terminated.
 pub fn unique_indexes(running: impl IntoIterator<Item = i64>) -> Result<(), Violation> {
     let mut indexes: Vec<i64> = running.into_iter().collect();
     indexes.sort_unstable();

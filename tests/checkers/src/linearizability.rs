@@ -1,21 +1,22 @@
-//! Linearizability checker for registers: searches for a total order of the operations, each between its invocation and
-//! its completion, that explains every response.
+//! Linearizability checker for registers. It searches for a total order of the operations that explains every response,
+//! and in which each operation takes effect between its invocation and its completion.
 //!
-//! It uses Wing and Gong's depth-first search with Lowe's memoization of visited configurations ("Testing for
+//! The checker uses Wing and Gong's depth-first search with Lowe's memoization of visited configurations ("Testing for
 //! linearizability", 2017). Each key is checked separately, because a history is linearizable exactly when the history
-//! of each key is (Herlihy and Wing's locality property).
+//! of each key is linearizable (Herlihy and Wing's locality property).
 //!
-//! An operation with an unknown outcome may take effect at any time after its invocation, or never. It is enough to let
-//! it take effect immediately before an operation whose response cannot be explained otherwise: before a write, its
-//! effect would be overwritten unobserved, and before a response that the current value explains, it can be postponed.
-//! Such operations therefore cost nothing until they are needed.
+//! An operation with an unknown outcome (an unknown operation) may take effect at any time after its invocation, or
+//! never. The search lets an unknown operation take effect only immediately before a response that cannot be explained
+//! otherwise. No other position needs to be tried. Immediately before a write, its effect would be overwritten without
+//! being observed. Before a response that the current value already explains, it can be postponed. Unknown operations
+//! therefore add no search cost until they are needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{Action, History, HistoryError, Operation, Outcome, Value};
 
-/// Maximum number of configurations memoized for one key. At about 200 bytes each, this is 200 MB. The histories of
-/// Trireme's workloads need thousands.
+/// Maximum number of configurations that are memoized for one key. At about 200 bytes per configuration, the limit
+/// corresponds to 200 MB. The histories of Trireme's workloads need only thousands of configurations.
 pub const MAX_CONFIGURATIONS: usize = 1_000_000;
 
 /// Maximum number of configuration comparisons for one key. Reaching it takes a few seconds.
@@ -91,7 +92,7 @@ struct Configuration {
 struct Frontier {
     /// All completed operations before this index have taken effect.
     first: u32,
-    /// Sorted indexes of the later operations that have also taken effect.
+    /// Sorted indexes of the completed operations after `first` that have also taken effect.
     beyond: Vec<u32>,
     value: Value,
 }
@@ -102,8 +103,8 @@ impl Frontier {
     }
 }
 
-/// A class of operations that have an unknown outcome and the same action. They are interchangeable once invoked, so
-/// they are used in invocation order.
+/// A class of operations that have an unknown outcome and the same action. Once they have been invoked, the operations
+/// of a class are interchangeable, so the search lets them take effect in invocation order.
 struct Class {
     action: Action,
     invoked: Vec<usize>,
@@ -115,8 +116,9 @@ struct Search {
     classes: Vec<Class>,
     /// The classes, indexed by the value that they write.
     setters: BTreeMap<Value, Vec<u32>>,
-    /// Memoized configurations from which the search failed. At the same frontier, having used more unknown operations
-    /// never helps, so only the minimal sets are kept.
+    /// Memoized configurations from which the search failed. If the search failed at a frontier, it also fails at that
+    /// frontier after additional unknown operations have been used up. Only the minimal `Used` sets are therefore kept
+    /// for each frontier.
     failed: BTreeMap<Frontier, Vec<Used>>,
     memoized: usize,
     comparisons_left: usize,
@@ -151,7 +153,7 @@ impl Search {
         let mut classes: Vec<Class> = Vec::new();
         for operation in operations {
             match (operation.outcome, operation.action) {
-                // Failed operations and unknown reads reveal nothing about the value.
+                // Failed operations, and reads with an unknown outcome, reveal nothing about the value.
                 (Outcome::Failed, _) | (Outcome::Unknown, Action::Read) => {}
                 (Outcome::Unknown, action) => {
                     match classes.iter_mut().find(|class| class.action == action) {
@@ -214,7 +216,8 @@ impl Search {
             // Every step increases the depth, so this configuration can be reached again only after all its successors
             // have been tried. It can therefore be memoized as failed now.
             self.memoize(configuration);
-            // Try the earliest completion first, because that is most often the actual order.
+            // Try the operation that completed earliest first, because operations most often take effect in the order
+            // in which they complete.
             next.reverse();
             stack.push(next);
         }
@@ -244,7 +247,8 @@ impl Search {
     /// Returns the configurations that result from linearizing one more completed operation.
     fn successors(&mut self, from: &Configuration) -> Vec<Configuration> {
         let frontier = &from.frontier;
-        // The next operation must take effect before the earliest pending completion.
+        // The next operation must take effect before any of the remaining operations completes. Only operations that
+        // were invoked by then are candidates.
         let mut candidates = Vec::new();
         let mut earliest_return = usize::MAX;
         for (index, operation) in (frontier.first..).zip(&self.completed[frontier.first as usize..])
@@ -270,8 +274,9 @@ impl Search {
             self.deepest_values.insert(frontier.value);
         }
         let mut next = Vec::new();
-        // A response that the current value explains changes nothing, so it can be linearized immediately. If that
-        // fails, no alternative can succeed.
+        // If the current value already explains an operation's response and the operation does not change the value,
+        // linearize that operation immediately. If the search fails after this choice, it would also fail after any
+        // other choice.
         let explained = candidates.iter().find(|index| {
             let operation = operation(index);
             match (operation.action, operation.outcome) {
@@ -289,8 +294,8 @@ impl Search {
         for index in candidates {
             self.linearize(from, index, earliest_return, &mut next);
         }
-        // Try the successors that use fewer unknown operations first. If one fails, those that use a superset of its
-        // operations need not be tried.
+        // Try the successors that use fewer unknown operations first. If a successor fails, other successors that use a
+        // superset of its unknown operations need not be tried.
         next.sort_by_key(|configuration| {
             let used = configuration.used.iter();
             used.map(|(_, count)| *count).sum::<u32>()
@@ -298,7 +303,8 @@ impl Search {
         next
     }
 
-    /// Linearizes a completed operation after the fewest unknown operations that its response requires.
+    /// Linearizes a completed operation. If its response requires unknown operations to take effect first, as few of
+    /// them as possible are used.
     fn linearize(
         &self,
         from: &Configuration,
@@ -360,8 +366,9 @@ impl Search {
             return vec![used.clone()];
         }
         let mut paths = Vec::new();
-        // Search backwards along compare-and-swaps. Each entry has a required value, the operations used from there to
-        // `target`, and the values on that path, which must not be revisited.
+        // Search backwards from `target` along compare-and-swap operations. Each entry holds a value that the register
+        // must have, the operations that lead from that value to `target`, and the values along that path. A path must
+        // not visit a value twice.
         let mut needs = vec![(target, used.clone(), vec![target])];
         while let Some((needed, used, path)) = needs.pop() {
             for index in self.setters.get(&needed).into_iter().flatten() {

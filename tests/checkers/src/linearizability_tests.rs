@@ -17,8 +17,8 @@ impl Random {
 }
 
 /// Runs clients against a correct register and records the history. Each operation takes effect at a random time
-/// between its invocation and its completion, and some responses are lost. Values range from 1 to `values`. If that is
-/// 0, every write has a unique value, as in the real workloads.
+/// between its invocation and its completion, and some responses are lost. Written values range from 1 to `values`. If
+/// `values` is 0, every write has a unique value, as in the real workloads.
 fn execution(
     seed: u64,
     clients: u64,
@@ -193,7 +193,7 @@ fn agrees_with_brute_force_on_corrupted_executions() {
             bad += 1;
         }
     }
-    // The comparison is meaningful only if both verdicts are frequent.
+    // The comparison with brute force is meaningful only if many histories are valid and many are invalid.
     assert!(
         good > 500 && bad > 500,
         "{good} valid and {bad} invalid histories"
@@ -215,8 +215,8 @@ fn a_thousand_operations_by_ten_clients_need_few_configurations() {
 
 #[test]
 fn one_wrong_response_among_a_thousand_operations_is_found() {
-    // With few values and lost responses, almost any history can be explained. That combination is covered by the valid
-    // executions above.
+    // Omit the combination of few distinct values and lost responses, because almost any such history is linearizable,
+    // even with a corrupted read. The test of valid executions above covers that combination.
     for seed in 0..10 {
         for (values, lost_percent) in [(0, 0), (0, 5), (0, 20), (5, 0)] {
             let mut history = execution(seed, 10, 1000, values, lost_percent);

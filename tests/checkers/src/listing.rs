@@ -105,7 +105,8 @@ pub(crate) fn first_difference<'a>(
         .find(|(_, found, expected)| found != expected)
 }
 
-/// Checks a list, whose last pages may never have been requested. `compacted` is the store's final compacted revision.
+/// Checks a paginated list against the actual writes. The list may be incomplete, because the client may have stopped
+/// before the last page. `compacted` is the store's final compacted revision.
 pub fn check(listing: &Listing, writes: &[Write], compacted: u64) -> Result<(), Violation> {
     let list = || listing.name.clone();
     // The revision and the last key of the previous page.
@@ -221,7 +222,7 @@ mod tests {
         let first = page(4, &[("a/x", 1), ("a/y", 2)], true);
         let second = page(4, &[("a/z", 4)], false);
         assert_eq!(verdict(2, vec![first.clone(), second], 0), Ok(()));
-        // An abandoned list is valid.
+        // A list that the client abandons before the last page is valid.
         assert_eq!(verdict(2, vec![first], 0), Ok(()));
     }
 

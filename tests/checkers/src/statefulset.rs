@@ -50,8 +50,8 @@ pub fn at_most_one(running: &[Running]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that at most one pod from ordinal `first` to the highest existing one is unavailable. This holds for an
-/// ordered StatefulSet as long as nothing else deletes its pods.
+/// Checks that at most one pod is unavailable among the ordinals from `first` to the highest ordinal that exists. This
+/// holds for an ordered StatefulSet as long as only its controller deletes its pods.
 pub fn in_order(first: i64, members: &[Member]) -> Result<(), Violation> {
     let Some(last) = members.iter().map(|it| it.index).max() else {
         return Ok(());

@@ -1,5 +1,6 @@
-//! Checkers for PersistentVolumes and claims: a volume is bound to one claim, no other claim sees its data, and mounted
-//! claims and retained objects are not deleted.
+//! Checkers for PersistentVolumes and PersistentVolumeClaims. A volume is bound to at most one claim, and no other
+//! claim sees the volume's data. A claim is not deleted while it is mounted, and objects that must be retained are not
+//! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -101,8 +102,8 @@ pub fn retained(
     }
 }
 
-/// Checks that a single-node volume is attached to at most one node, and to the node of every pod that uses it. `users`
-/// contains pairs of pod and node.
+/// Checks that a single-node volume is attached to at most one node, and that every pod that uses the volume runs on
+/// that node. `users` contains pairs of pod and node.
 pub fn attached_once<'a>(
     nodes: &[String],
     users: impl IntoIterator<Item = (&'a str, &'a str)>,

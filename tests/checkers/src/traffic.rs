@@ -1,10 +1,12 @@
-//! Checkers for proxy traffic, based on observations by clients, by upstreams, and of the proxies' own state.
+//! Checkers for proxy traffic. They use the observations of clients and upstreams, and samples of the proxies' internal
+//! state.
 //!
-//! A proxy selects a host some time before the request arrives there, because the request may wait for a connection and
-//! is then in transit. A selection is therefore a violation only if the host was ineligible throughout the window in
-//! which it may have been selected. That window covers the transit time ([`Arrival::transit_ms`]), and before that the
-//! time in which the cluster continuously had pending requests, up to [`Bounds::wait_ms`]. The samples do not show
-//! which request was pending, so the check is weaker for a cluster that is always at its connection limit.
+//! A proxy selects a host some time before the request arrives at that host, because the request may wait for a
+//! connection and then spends time in transit. A selection is therefore a violation only if the host was ineligible
+//! throughout the window in which it may have been selected. The window consists of the transit time
+//! ([`Arrival::transit_ms`]) and the preceding period in which the cluster continuously had pending requests. That
+//! period is limited to [`Bounds::wait_ms`]. The samples do not show which request was pending, so the check is weaker
+//! for a cluster that is always at its connection limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,8 +46,8 @@ pub struct Sample {
     pub counts: BreakerCounts,
     /// Number of requests waiting for a connection, including those on a removed earlier instance of this cluster.
     pub waiting: u32,
-    /// Number of connection pools that may still have connections. There is one per host (including removed hosts) and
-    /// worker. That number is added again for each recent change of the cluster's configuration, because in-flight
+    /// Number of connection pools that may still have connections. Each worker has one pool per host, including removed
+    /// hosts. Each recent change of the cluster's configuration adds another full set of pools, because in-flight
     /// requests finish on their old pool.
     pub pools: u32,
     /// A cluster that a route refers to but that does not exist.
@@ -129,7 +131,8 @@ pub struct Bounds {
     /// The panic threshold. Below this percentage of healthy hosts, ejected hosts are used too.
     pub panic_percent: u64,
     pub limits: BreakerCounts,
-    /// The retry budget as a percentage of active requests. If there is one, `limits.retries` is its minimum.
+    /// The retry budget as a percentage of active requests. If a budget is configured, `limits.retries` is the minimum
+    /// number of concurrent retries that it allows.
     pub retry_budget_percent: u64,
     pub retries_per_request: u32,
 }
@@ -290,9 +293,10 @@ impl<'a> Timeline<'a> {
             .then_some(first.at_ms)
     }
 
-    /// Returns the earliest time at which the host of an arrival may have been selected. If a sample shows no pending
-    /// requests, every request whose host was selected earlier had been sent by then, and arrives within the transit
-    /// time.
+    /// Returns the earliest time at which the proxy may have selected the host for this arrival. If a sample shows no
+    /// pending requests, then all requests with an already selected host had been sent by the time of that sample.
+    /// Those requests arrive within the transit time of the sample, so a request that arrives later must have had its
+    /// host selected after the sample.
     fn earliest_selection(&self, arrival: &Arrival) -> u64 {
         let sent_ms = arrival.at_ms.saturating_sub(arrival.transit_ms);
         let earliest_ms = sent_ms.saturating_sub(self.bounds.wait_ms);
@@ -342,7 +346,8 @@ impl<'a> Timeline<'a> {
         Ok(())
     }
 
-    /// Checks the attempts of one request against the retry limit and the rule to avoid previous hosts.
+    /// Checks that the attempts of one request stay within the retry limit, and that a retry does not return to a host
+    /// of an earlier attempt while an untried host is available.
     fn check_retries(&self, arrivals: &[&Arrival]) -> Result<(), Violation> {
         let allowed = 1 + self.bounds.retries_per_request;
         let (Some(first), Some(last)) = (arrivals.first(), arrivals.last()) else {
@@ -367,8 +372,8 @@ impl<'a> Timeline<'a> {
                     !tried.contains(name)
                         && samples.iter().all(|sample| self.available(sample, name))
                 });
-                // An attempt that never arrived went to an unknown host, so skip one untried host for each such
-                // attempt.
+                // If an attempt never arrived, its host is unknown and may be one of the hosts that appear untried.
+                // Skip one untried host for each such attempt.
                 let unseen = (arrival.attempt as usize).saturating_sub(1 + tried.len());
                 if let Some(other) = untried.nth(unseen) {
                     return Err(Violation::SameHost {
@@ -387,7 +392,8 @@ impl<'a> Timeline<'a> {
     fn check_limits(&self, sample: &Sample, budget: u32) -> Result<(), Violation> {
         let limits = self.bounds.limits;
         let taken = sample.counts;
-        // A pool without connections may always open one, so that its requests do not wait forever.
+        // A pool that has no connections may open one connection even at the connection limit, so that its requests do
+        // not wait forever.
         let pool_allowance = sample.pools;
         for (what, taken, limit) in [
             (
@@ -445,7 +451,8 @@ impl<'a> Timeline<'a> {
                     });
                 }
             }
-            // Hosts that were removed and added again within one step are new hosts, so they cannot be compared.
+            // Do not compare samples across a restart or a configuration change. A host that was removed and added
+            // again within one step has the same name but is a new host.
             if (before.instance, before.configuration) != (sample.instance, sample.configuration) {
                 continue;
             }
@@ -514,8 +521,8 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Returns true if a request got one complete response, or if a proxy or upstream outage explains a missing or
-    /// truncated one.
+    /// Returns true if a request got exactly one complete response, or if an outage of the proxy or an upstream
+    /// explains why the response is missing or truncated.
     fn has_valid_outcome(&self, request: &Request, arrivals: &[&Arrival]) -> bool {
         let proxy_was_down = || {
             self.outages.iter().any(|outage| {

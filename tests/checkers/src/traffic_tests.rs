@@ -165,7 +165,7 @@ fn pending_requests_extend_the_selection_window() {
             waiting(1300, "bc", 0),
         ]
     };
-    // A request was pending from before the removal until 1300 ms.
+    // A request was pending from before the removal of host `a` until 1300 ms.
     assert_eq!(
         violations(samples(0), vec![arrival(1399, 1, 1, "a")], vec![]),
         []
@@ -371,7 +371,8 @@ fn retries_avoid_previous_hosts_and_are_limited() {
         violations(samples(), to(&[(1, "a"), (2, "a")]), vec![])[..],
         [Violation::SameHost { attempt: 2, .. }]
     ));
-    // The second attempt never arrived and may have gone to b, which still leaves c for the third.
+    // The second attempt never arrived and may have gone to host `b`. Host `c` was then still untried, so the third
+    // attempt must not return to host `a`.
     assert!(matches!(
         violations(samples(), to(&[(1, "a"), (3, "a")]), vec![])[..],
         [Violation::SameHost { .. }]

@@ -30,7 +30,7 @@ pub enum Observation {
 pub struct Session {
     /// The revision after which events were requested.
     pub after: u64,
-    /// The result of the list at that revision, if the session starts with one.
+    /// If the session starts with a list, the result of that list at revision `after`.
     #[serde(default)]
     pub listed: Option<BTreeMap<String, u64>>,
     pub observations: Vec<Observation>,
@@ -152,8 +152,8 @@ fn check_view(
 }
 
 /// Checks a watch against all writes. No event may repeat within a session, but a session that resumes from an earlier
-/// revision receives events again. Only a relist may skip events, and only a revision before `compacted` may be
-/// rejected as expired.
+/// revision receives events again. Events may be skipped only if the watcher lists again. The server may reject a watch
+/// as expired only if its revision is before `compacted`.
 pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), Violation> {
     let name = || watcher.name.clone();
     let mut expected: BTreeMap<(u64, &str), &Write> = BTreeMap::new();
@@ -188,7 +188,8 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
         let mut received: BTreeMap<(u64, &str), ()> = BTreeMap::new();
         let mut newest = session.after;
         let mut complete = session.after;
-        // Everything in (complete, up_to] must have been received by now.
+        // All events with a revision greater than `complete`, up to and including `up_to`, must have been received by
+        // now.
         let gap = |received: &BTreeMap<(u64, &str), ()>, complete: u64, up_to: u64, seen: u64| {
             expected
                 .range((complete + 1, "")..(up_to.saturating_add(1), ""))
@@ -232,7 +233,8 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
                             event: event.clone(),
                         });
                     }
-                    // Several keys may change at one revision, but no event may follow once that revision is complete.
+                    // Several keys may change at one revision. However, once all events of a revision have been
+                    // delivered, no further event may have that revision or an earlier one.
                     if event.revision < newest || event.revision <= complete {
                         return Err(Violation::OutOfOrder {
                             watcher: name(),
@@ -410,7 +412,8 @@ mod tests {
             (1, vec![event(3, "a/x", 3)]),
         ]);
         assert_eq!(check(&back, &actual_writes(), 0), Ok(()));
-        // Only half of revision 4 was delivered, so the watch must resume after revision 3.
+        // Only some of the events at revision 4 were delivered, so the watch must resume after revision 3, not after
+        // revision 4.
         let half = vec![event(1, "a/x", 1), event(3, "a/x", 3), event(4, "a/y", 4)];
         let torn = watcher(vec![(0, half), (4, vec![])]);
         assert!(matches!(

@@ -11,7 +11,7 @@ use nix::mount::{MsFlags, mount};
 
 use super::{is_mounted, unbind};
 
-/// Name of the backing file in the volume, and of the device in the staging directory.
+/// File name of both the backing file in the volume directory and the device file in the staging directory.
 const NAME: &str = "disk";
 /// Initial size of a block volume.
 const INITIAL_BYTES: u64 = 16 << 20;
@@ -86,7 +86,8 @@ pub fn unstage(target: &Path) -> io::Result<()> {
     }
 }
 
-/// Expands a block volume and its device published at `published`. Does nothing for file system volumes.
+/// Expands the backing file of a block volume, and the loop device that is published at the path `published`. Does
+/// nothing for file system volumes.
 pub fn expand(volume: &Path, published: &Path, bytes: u64) -> io::Result<()> {
     let file = volume.join(NAME);
     if !file.exists() {

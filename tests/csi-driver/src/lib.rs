@@ -47,7 +47,7 @@ use trireme_proto::registration::{
 
 /// The kubelet directory as it appears in CSI requests.
 const KUBELET: &str = "/var/lib/kubelet";
-/// Interval between checks of a `wait` fault file.
+/// Interval at which a call that is blocked by a `wait` fault checks whether the fault file has been removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One driver instance on one node.

@@ -1,4 +1,5 @@
-//! Issues client certificates for negative authentication tests, such as expired or untrusted ones.
+//! Issues client certificates for negative authentication tests, such as expired certificates or certificates from an
+//! untrusted CA.
 
 use std::path::Path;
 
@@ -49,7 +50,8 @@ impl TestCa {
         &self.certificate_pem
     }
 
-    /// Issues a certificate for `user` and writes it under `scratch`. If `expired` is set, it has already expired.
+    /// Issues a certificate for `user` and writes it under `scratch`. If `expired` is true, the certificate's validity
+    /// period is already over.
     pub fn issue(&self, user: &str, expired: bool, scratch: &Path) -> Result<Credential> {
         let key = KeyPair::generate()?;
         let mut parameters = CertificateParams::default();

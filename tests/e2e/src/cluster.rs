@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::kubectl::Kubectl;
 
 pub struct Cluster {
-    /// Must be on a disk-backed file system, which overlay mounts require.
+    /// The cluster's temporary directory. It must be on a disk-backed file system, because overlay mounts require that.
     scratch: TempDir,
     /// Duration of `trireme up`.
     pub up_took: Duration,
@@ -22,8 +22,9 @@ pub struct Cluster {
     ended: bool,
 }
 
-/// Returns the binary under test: `TRIREME_BINARY` if set, or `trireme` in `target/PROFILE`. The running executable is
-/// in that directory or, for tests, in its `deps` subdirectory.
+/// Returns the path of the binary under test: `TRIREME_BINARY` if set, or else `trireme` in `target/PROFILE`. That
+/// directory is found from the path of the running executable, which is either directly in it or, for tests, in its
+/// `deps` subdirectory.
 pub fn trireme() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_BINARY") {
         return Ok(PathBuf::from(path));
@@ -89,7 +90,7 @@ impl Cluster {
         self.start_with_binary(&trireme()?, arguments)
     }
 
-    /// Runs `trireme up` with the given binary, which the machines then run too.
+    /// Runs `trireme up` with the given binary. The machines of the cluster run the same binary.
     pub fn start_with_binary(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
         let begin = Instant::now();
         let output = Command::new(program)
@@ -253,7 +254,8 @@ impl Cluster {
         {
             leftovers.push(format!("nft tables {tables}"));
         }
-        // With cgroup v2, this directory is the only hierarchy. With v1, it contains one per controller.
+        // With cgroup v2, `/sys/fs/cgroup` is the only hierarchy. With cgroup v1, it contains one hierarchy per
+        // controller.
         let cgroups = Path::new("/sys/fs/cgroup");
         let hierarchies = std::fs::read_dir(cgroups)?.flatten().map(|h| h.path());
         for hierarchy in hierarchies.chain([cgroups.to_path_buf()]) {
@@ -267,7 +269,8 @@ impl Cluster {
                 }
             }
         }
-        // Another cluster may have reused the ID already, along with the resource names derived from it.
+        // Another cluster may already have reused this cluster's ID. Host resources whose names are derived from the ID
+        // then belong to that cluster, so only processes and mounts count as leftovers.
         let record = std::fs::read_to_string(format!("/run/trireme/{id}.json"));
         if record.is_ok_and(|record| !record.contains(&data)) {
             leftovers.retain(|it| it.starts_with("process ") || it.starts_with("mount "));

@@ -1,4 +1,5 @@
-//! A host outside the cluster, in its own network namespace, with an HTTP server and a DNS server for its names.
+//! A host outside the cluster, in its own network namespace. It runs an HTTP server, and a DNS server that resolves the
+//! host's own names.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};

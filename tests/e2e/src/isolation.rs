@@ -7,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
-/// Runs `work` on a thread in private network and mount namespaces. Processes that it starts inherit them.
+/// Runs `work` on a thread in private network and mount namespaces. Processes that `work` starts inherit these
+/// namespaces.
 pub fn in_private_network<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let inside = || {
         enter_namespaces()
@@ -24,8 +25,8 @@ fn enter_namespaces() -> Result<()> {
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)?;
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
-    // Cluster records and network namespaces are kept in `/run`. `/sys` shows the interfaces of the namespace in which
-    // it was mounted.
+    // Mount a new `/run`, because cluster records and named network namespaces are kept there. Mount a new `/sys`,
+    // because sysfs shows the interfaces of the network namespace in which it was mounted.
     let fresh = |kind: &str, target: &str| {
         let mounted = mount(Some(kind), target, Some(kind), MsFlags::empty(), none);
         mounted.with_context(|| format!("failed to mount {target}"))

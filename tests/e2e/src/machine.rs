@@ -110,7 +110,7 @@ impl Rack {
             fs::create_dir_all(home.join(folder))?;
         }
         for hidden in HIDDEN {
-            // Create an overlayfs whiteout.
+            // Hide the host path from the machine by creating an overlayfs whiteout for it.
             mknod(&changes.join(hidden), SFlag::S_IFCHR, Mode::empty(), 0)?;
         }
         let layers = format!(
@@ -130,7 +130,8 @@ impl Rack {
             running: None,
         });
         let _ = fs::remove_dir_all(root.join(WANTS));
-        // Otherwise man-db rebuilds its index after every installation, which takes seconds.
+        // Disable automatic man-db updates. Otherwise, man-db rebuilds its index after every package installation,
+        // which takes seconds.
         let _ = fs::remove_file(root.join("var/lib/man-db/auto-update"));
         let units = root.join("etc/systemd/system");
         fs::create_dir_all(units.join("basic.target.wants"))?;
@@ -196,7 +197,8 @@ impl Rack {
             ])
             .args(["--capability=all", &format!("--machine={name}")])
             .arg(format!("--network-namespace-path=/run/netns/{name}"))
-            // Container root file systems are overlays, which cannot be stored on another overlay.
+            // Bind-mount the data directory from outside the machine's root overlay. Container root file systems are
+            // overlays too, and cannot be stored on another overlay.
             .arg(format!("--bind={}:/var/lib/trireme", stored.display()))
             .arg("--directory")
             .arg(machine.home.join("root"))

@@ -70,8 +70,8 @@ impl Cluster {
         Ok(pid)
     }
 
-    /// Stops all processes and keeps their data, so that `start` can resume the cluster. Only for clusters without
-    /// nodes.
+    /// Stops all processes and keeps their data, so that `start` can resume the cluster. Use this method only for
+    /// clusters without nodes.
     pub fn stop_all(&self) -> Result<()> {
         let state = self.state()?;
         let machines = state["machines"]
@@ -142,8 +142,8 @@ impl Cluster {
     }
 }
 
-/// Returns the arguments of a process, without the binary. Fails if none refers to `data`, which guards against PID
-/// reuse.
+/// Returns the arguments of a process, without the binary. Fails if no argument refers to the directory `data`, because
+/// the PID may then have been reused by an unrelated process.
 fn process_args(pid: i32, data: &Path) -> Result<Vec<String>> {
     let line = std::fs::read(format!("/proc/{pid}/cmdline"))?;
     let line = String::from_utf8(line)?;
@@ -167,11 +167,11 @@ fn stop_process(pid: i32, signal: Signal) -> Result<()> {
 
 fn wait_for_exit(pid: i32) -> Result<()> {
     let check = || {
-        // Reap the process if it is a child of this one. Otherwise its own parent does.
+        // Reap the process if it is a child of the test process. Otherwise, its own parent reaps it.
         let _ = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
         match stat(pid) {
-            // The main thread becomes a zombie immediately, but a thread blocked on disk I/O holds the store's lock
-            // until it exits too.
+            // Wait until only the zombie main thread remains. The main thread becomes a zombie immediately, but the
+            // store stays locked until any thread that is blocked on disk I/O has exited too.
             Some(fields) if fields[0] != "Z" || fields[THREADS] != "1" => {
                 bail!("process {pid} is still running")
             }

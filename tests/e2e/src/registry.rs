@@ -126,7 +126,8 @@ impl Registry {
                 std::os::unix::fs::symlink("busybox", link)?;
             }
         }
-        // A static binary crashes when it uses glibc's resolver, so include the small, dynamically linked `getent`.
+        // The statically linked busybox crashes when it uses glibc's DNS resolver. For name lookups, include the small,
+        // dynamically linked `getent` and its libraries.
         for file in [
             "/usr/bin/getent",
             "/lib/x86_64-linux-gnu/libc.so.6",

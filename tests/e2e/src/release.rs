@@ -1,8 +1,8 @@
 //! Binaries and recorded stores of earlier releases, for upgrade and compatibility tests.
 //!
-//! Except for one small store kept as test data, they are not in the repository. They are read from `shared/releases`
-//! next to the checkout, or from `TRIREME_RELEASES`. If a file is missing, a test reports it and runs its remaining
-//! parts.
+//! These files are not in the repository, except for one small store that is kept as test data. They are read from
+//! `shared/releases` next to the checkout, or from `TRIREME_RELEASES`. If a file is missing, the test reports which
+//! check it skips, and runs its remaining checks.
 
 use std::fs::File;
 use std::io::BufReader;

@@ -99,7 +99,8 @@ impl Rest {
         command
     }
 
-    /// Sends one request. Only connection failures are errors; they carry curl's message.
+    /// Sends one request. Any HTTP response is returned, whatever its status. Only a connection failure is an error,
+    /// and the error contains curl's message.
     pub fn send(
         &self,
         method: &str,
@@ -121,7 +122,8 @@ impl Rest {
         }
         let mut child = command.spawn().context("failed to run curl")?;
         let mut input = child.stdin.take().context("curl has no stdin pipe")?;
-        // A server that rejects the request stops reading the body. Its response has the reason.
+        // Ignore write errors. A server that rejects the request stops reading the body, and its response gives the
+        // reason for the rejection.
         let _ = input.write_all(body);
         drop(input);
         let output = child.wait_with_output()?;

@@ -9,7 +9,8 @@ use trireme_client::{Client, ClientConfig};
 
 use crate::{Cluster, eventually};
 
-/// Timeout for a server to rejoin. It has little to catch up on, but the host may be loaded.
+/// Timeout for a server to rejoin the cluster. The server has few log entries to catch up on, but the host may be under
+/// load.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Servers {

@@ -1,4 +1,5 @@
-//! A continuous writer and watches on its objects. Records what the clients observe for the consistency checkers.
+//! A client that writes ConfigMaps continuously, and watches of those ConfigMaps. What the writer and the watches
+//! observe is recorded for the consistency checkers.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -106,7 +107,7 @@ impl Writer {
 
     /// Waits until a write that began after this call is acknowledged.
     pub fn wait_for_progress(&self) -> Result<()> {
-        // One write may already be in flight.
+        // Wait for two more acknowledgements, because the first may be for a write that was already in flight.
         let target_count = self.count() + 2;
         eventually("writes make progress", TIMEOUT, || {
             let count = self.count();
@@ -146,7 +147,8 @@ impl Drop for Writer {
     }
 }
 
-/// A curl watch on one writer's objects. Whenever it closes, it resumes from the last revision at the same address.
+/// A watch of one writer's objects, run with curl. Whenever the connection closes, the watch reconnects to the same
+/// server address and resumes from the last revision that it received.
 pub struct Watch {
     shared: Arc<Mutex<Shared>>,
     reader: Option<JoinHandle<Result<()>>>,
@@ -220,7 +222,8 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // `finish` reports errors. If the watch is dropped without it, the test has already failed.
+        // Ignore errors here, because `finish` reports them. If the watch is dropped without a call to `finish`, the
+        // test has already failed.
         let _ = self.end();
     }
 }
@@ -311,7 +314,8 @@ fn observation(event: &Value) -> Result<Option<Observation>> {
                 value: Some(value.parse()?),
             })))
         }
-        // A `Status` object, either instead of the stream or at its end.
+        // The message is a `Status` object. The server sends it either as the whole response, instead of a watch
+        // stream, or as the last event of the stream.
         _ => {
             let status = if event["kind"] == "Status" {
                 event

@@ -1,7 +1,7 @@
 //! Admission webhooks and ValidatingAdmissionPolicy, registered with kubectl. A webhook server in the test mutates,
 //! rejects and warns about pods, and a CEL policy rejects Deployments.
 //!
-//! This is a separate test binary because it is the only one that serves TLS.
+//! These tests have their own binary because no other end-to-end test serves TLS.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};

@@ -1,5 +1,5 @@
-//! Ambient mesh on two nodes: enrollment by label, and behaviour when the node proxy or agent dies, tokens expire or
-//! the root CA rotates.
+//! Ambient mesh on two nodes. Tests enrollment of pods by label, and the behaviour when the node proxy or the node
+//! agent dies, when tokens expire, and when the root CA is rotated.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
@@ -29,12 +29,13 @@ struct App(&'static str, &'static str);
 /// from traffic interception.
 const CALLER: App = App("caller", "shop");
 const WEB: App = App("web", "shop");
-/// In the same namespace, `OUTSIDER` opts out and a NetworkPolicy blocks `CUT_OFF` from reaching the servers.
+/// `OUTSIDER` and `CUT_OFF` are also in the enrolled namespace. `OUTSIDER` opts out of the mesh. A NetworkPolicy
+/// prevents `CUT_OFF` from reaching the control plane servers.
 const OUTSIDER: App = App("outsider", "shop");
 const CUT_OFF: App = App("cut-off", "shop");
 /// A workload with a sidecar.
 const WITH_SIDECAR: App = App("side", "sidecars");
-/// A workload that is labelled while it runs.
+/// A workload that receives the ambient mesh label while it is already running.
 const LATE: App = App("late", "default");
 
 fn manifests(App(name, namespace): App, node: &str, change: impl Fn(&mut Value)) -> [Value; 3] {
@@ -211,7 +212,7 @@ impl Mesh {
     }
 }
 
-/// Creates the workloads in one `apply`, so that nodes may see pods before their namespace.
+/// Creates the workloads in a single `kubectl apply`, so that a node may see a pod before it sees the pod's namespace.
 fn start(mesh: &Mesh) -> Result<()> {
     ensure!(
         NODES
@@ -374,7 +375,8 @@ fn no_start_without_the_proxy(mesh: &Mesh) -> Result<()> {
         .map(drop)
 }
 
-/// Checks that a restarted agent adopts the running proxy and enrolls a pod that was labelled in the meantime.
+/// Checks that a restarted node agent adopts the running node proxy, and enrolls a pod that was labelled while the
+/// agent was down.
 fn killed_agent(mesh: &Mesh) -> Result<()> {
     let proxy = mesh.proxy("node-2");
     mesh.expect_plaintext(CALLER, LATE)?;
@@ -400,11 +402,11 @@ fn killed_proxy(mesh: &Mesh) -> Result<()> {
     mesh.kill_proxy("node-2")?;
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.expect_mtls(CALLER, LATE)?;
-    // Without an agent, the proxy is not restarted. Traffic must then fail closed, including plaintext traffic that was
-    // allowed before.
+    // While the node agent is down, nothing restarts a killed node proxy. Traffic must then fail closed, including
+    // plaintext traffic that was allowed before.
     let (outsider, late) = (mesh.pod(OUTSIDER)?, mesh.pod(LATE)?);
     let args = mesh.cluster.stop_machine("node-2", Signal::SIGKILL)?;
-    // Use IP addresses, because the agent serves DNS.
+    // Use IP addresses instead of names, because DNS is served by the stopped node agent.
     let both_ways = || {
         let call = |from, to: &Value| {
             let path = format!("/call/{}:8080/", text(&to["status"]["podIP"])?);
@@ -523,8 +525,9 @@ fn is_token_valid(mesh: &Mesh, token: &str) -> Result<bool> {
     Ok(response["status"]["authenticated"] == true)
 }
 
-/// Checks token renewal. `set_clock` advances all clocks except the proxies' past the token lifetime. Certificates must
-/// already be short-lived.
+/// Checks the renewal of service account tokens. `set_clock` advances the clocks of the servers and node agents by more
+/// than the token lifetime, and leaves the proxies' clocks unchanged. The mesh must already be configured with
+/// short-lived certificates.
 fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Result<()> {
     let all_are = |valid: bool, tokens: &[String]| {
         ensure!(
@@ -559,7 +562,8 @@ fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Re
             Ok(())
         },
     )?;
-    // By the proxies' clocks, the new certificates are not valid for another half day.
+    // The proxies' clocks are behind the servers' clocks, so for the proxies the new certificates do not become valid
+    // for another half day.
     mesh.expect_call(CALLER, WEB, "and fails", |it| it.status == 503)
 }
 
@@ -606,8 +610,8 @@ spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnecti
     mesh.expect_mtls(CALLER, WEB)
 }
 
-/// The server and agent clocks run five minutes, and later thirteen hours, ahead of the proxies, which do not inherit
-/// their environment.
+/// The clocks of the servers and node agents run five minutes ahead of the proxies' clocks, and later thirteen hours
+/// ahead. The proxies keep the real time because they do not inherit the environment variables that enable libfaketime.
 #[test]
 #[ignore = "waits for tokens and certificates to be renewed"]
 fn pods_survive_token_expiry_and_root_rotation_with_clock_skew() -> Result<()> {

@@ -1,5 +1,6 @@
-//! Invalid input, end to end: through both kubectl versions, and as raw HTTPS where kubectl would not send the request
-//! or show the response. Each case must fail with the same code, reason and field as in Kubernetes, and change nothing.
+//! End-to-end tests of invalid input. The input is sent through both kubectl versions, or as a raw HTTPS request if
+//! kubectl would not send the request or show the response. Each case must fail with the same code, reason and field as
+//! in Kubernetes, and must not change any object.
 
 #[path = "e2e_bad_input/limits.rs"]
 mod limits;
@@ -64,7 +65,7 @@ impl CaseResults {
         Ok(())
     }
 
-    /// Records an error that aborted a group of cases as one more failure.
+    /// If an error aborted a group of cases, records that error as an additional failure.
     fn record_error(&mut self, done: Result<()>) {
         if let Err(error) = done {
             self.failures.push(format!("{error:#}"));
@@ -608,7 +609,8 @@ fn credential_cases(table: &mut CaseResults, cluster: &Cluster, rest: &Rest) -> 
     Ok(())
 }
 
-/// Checks that a compacted resource version yields 410: as an event in a watch, and as the response to an exact list.
+/// Checks that a compacted resource version yields 410 Gone: as an error event in a watch, and as the response to a
+/// list request for exactly that version.
 fn expired_version_cases(
     table: &mut CaseResults,
     cluster: &Cluster,
@@ -621,7 +623,7 @@ fn expired_version_cases(
         .context("object has no resourceVersion")?;
     let exact = format!("{CONFIG_MAPS}?resourceVersion={old}&resourceVersionMatch=Exact");
     eventually("the version expires", TIMEOUT, || {
-        // Compaction is driven by writes.
+        // Send a write, because compaction is triggered by writes.
         rest.send(
             "PATCH",
             &format!("{CONFIG_MAPS}/there"),
@@ -687,7 +689,7 @@ fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
         ", env: [{name: A, valueFrom: {configMapKeyRef: {name: missing, key: a}}}]",
         "",
     );
-    // Nothing listens on this port. `e2e_pods` covers registry authentication errors.
+    // The image pull fails because nothing listens on port 9. `e2e_pods` covers registry authentication errors.
     let needs_image = pod("of-image", "", "").replace("trireme.local/hello", "127.0.0.1:9/none:v1");
     for manifest in [
         &needs_config_map,

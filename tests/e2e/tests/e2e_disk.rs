@@ -15,7 +15,8 @@ const SERVERS: usize = 3;
 const DISK: &str = "size=256m";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Test file systems. They are unmounted on drop unless `trireme down` has done so.
+/// The file systems that the test has mounted. They are unmounted on drop, unless `trireme down` has already unmounted
+/// them.
 struct Disks(Vec<PathBuf>);
 
 impl Drop for Disks {
@@ -70,7 +71,8 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
     let read = kubectl.ok(&["get", "configmap", "before", "-o", "jsonpath={.data.a}"])?;
     ensure!(read == "b", "reads must keep working: {read:?}");
 
-    // With the leader killed, no server can persist a vote, but the status must still report the cause.
+    // After the leader is killed, no new leader can be elected, because no server can persist a vote on its full disk.
+    // The cluster status must still report the full disks as the cause.
     let leader = cluster.leader()?;
     kill(Pid::from_raw(cluster.pid_of(&leader)?), Signal::SIGKILL)?;
     eventually("the cluster has no leader", TIMEOUT, || {

@@ -1,5 +1,5 @@
-//! Converts a running IPv4 cluster to dual-stack. Existing pods and Services are unchanged, and new ones get both IP
-//! families.
+//! Converts a running IPv4 cluster to dual-stack. Existing pods and Services are unchanged, and new pods and Services
+//! get addresses in both IP families.
 
 use std::time::Duration;
 
@@ -189,7 +189,8 @@ fn check_new_pods(kubectl: &Kubectl, image: &str) -> Result<()> {
 /// Returns true if a pod gets a response from the address.
 fn is_reachable(kubectl: &Kubectl, from: &str, address: &str, port: u16) -> Result<bool> {
     let script = format!("echo GET / | nc -w 2 {address} {port}");
-    // A refused connection also makes the command fail, so check only its output.
+    // A refused connection makes the command fail, which is not an error here. Ignore the exit status and check only
+    // whether there is output.
     let output = kubectl.run(&["exec", from, "--", "sh", "-c", &script])?;
     Ok(!output.stdout.is_empty())
 }
@@ -231,8 +232,8 @@ fn check_services(kubectl: &Kubectl) -> Result<()> {
         ensure!(kinds == ["IPv4", "IPv6"], "{slices:?}");
         Ok(())
     })?;
-    // From a pod on the other node, test the cluster IPs and their DNS names, and then the node port and host port on
-    // the server pod's node.
+    // Send requests from a pod on the other node. First test the cluster IPs and their DNS names. Then test the node
+    // port and the host port on the node that runs the server pod.
     for address in &addresses {
         expect_reachability(kubectl, "client", address, 80, true)?;
         let name = ["exec", "client", "--", "getent", "hosts", address];

@@ -17,8 +17,9 @@ use tokio::runtime::Runtime;
 use trireme_client::{Client, ClientConfig, WatchOptions, v1};
 use trireme_model::kinds::{CONFIG_MAP, LEASE, NODE, POD};
 
-/// Time within which clients must leave an isolated server; it usually takes about 4 s. The limit is below 10 s, after
-/// which a silent node is tainted and an isolated server closes its watches anyway.
+/// Time within which clients must fail over from an isolated server. Failover usually takes about 4 s. The limit is
+/// below 10 s, because after 10 s a node without heartbeats is tainted, and an isolated server closes its watches,
+/// which would force the clients to reconnect anyway.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(9);
 /// Timeout for steps that have no specific deadline, allowing for a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,7 +41,7 @@ fn clients_leave_isolated_servers_and_survive_the_replacement_of_all() -> Result
     shut_down(cluster)
 }
 
-/// Each isolation outlasts every timeout of servers, nodes and controllers.
+/// Each server is isolated for longer than any timeout in the servers, nodes and controllers.
 #[test]
 #[ignore = "isolates each server for 35 s; scripts/test.sh long runs it"]
 fn nodes_stay_ready_under_load_while_each_server_is_isolated() -> Result<()> {
@@ -54,8 +55,8 @@ fn nodes_stay_ready_under_load_while_each_server_is_isolated() -> Result<()> {
     shut_down(cluster)
 }
 
-/// Stops the cluster. The log directory is removed first, because it also has the logs of the fixture's processes and
-/// `trireme down` keeps files that it did not create.
+/// Stops the cluster. The log directory is removed first, because it also contains the logs of the processes that the
+/// fixture started, and `trireme down` does not delete files that it did not create.
 fn shut_down(cluster: Cluster) -> Result<()> {
     std::fs::remove_dir_all(cluster.data().join("logs"))?;
     cluster.down()

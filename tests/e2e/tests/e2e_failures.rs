@@ -21,8 +21,8 @@ const MAX_MEDIAN_FAILOVER: Duration = Duration::from_secs(1);
 const PAUSED_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time within which the pods of a lost node must run elsewhere.
 const RESCHEDULE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of writes while a server is down. Meanwhile the leader may log at most `MAX_OUTAGE_LOG_BYTES`, which allows
-/// for a few unrelated lines.
+/// `OUTAGE_WRITES` is the number of writes that are sent while a server is down. During these writes, the leader's log
+/// output may grow by at most `MAX_OUTAGE_LOG_BYTES`, which allows for a few unrelated lines.
 const OUTAGE_WRITES: usize = 50;
 const MAX_OUTAGE_LOG_BYTES: u64 = 4096;
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -57,7 +57,8 @@ fn check_admin_kubeconfigs(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a new token works on every server immediately, even on one that has not yet applied its ServiceAccount.
+/// Checks that a new service account token works on every server immediately, even on a follower that has not yet
+/// applied the creation of the ServiceAccount.
 fn check_new_tokens(cluster: &Cluster) -> Result<()> {
     let kubeconfig = cluster.data().join("kubeconfig");
     let admin = Rest::of_kubeconfig(&kubeconfig, cluster.scratch())?;
@@ -196,8 +197,8 @@ fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Pauses the leader with SIGSTOP, as a debugger or heavy swapping would. It still accepts connections, and kubectl
-/// connects through the load balancer.
+/// Pauses the leader with SIGSTOP, as a debugger or heavy swapping would. The paused leader's listening socket still
+/// accepts TCP connections. kubectl connects through the load balancer.
 fn leader_stop(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let leader = eventually("a leader is elected", TIMEOUT, || cluster.leader())?.0;
     let pid = Pid::from_raw(cluster.pid_of(&leader)?);

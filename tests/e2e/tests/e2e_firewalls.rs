@@ -1,5 +1,5 @@
-//! Pod networking on Debian hosts with ufw and firewalld. Pods must reach each other, Services and external hosts, with
-//! the node agent as the only component that adds rules for them.
+//! Pod networking on Debian hosts with ufw and firewalld. Pods must reach each other, Services and external hosts. Only
+//! the node agent adds firewall rules for pod traffic.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,7 +24,7 @@ for port in 10250/tcp 10250/udp 8472/udp; do firewall-cmd --permanent --add-port
 firewall-cmd --reload
 firewall-cmd --state";
 
-/// Downloads the firewall packages and their dependencies, for installation on the test machines instead of the host.
+/// Downloads the firewall packages and their dependencies. They are installed on the test machines, not on the host.
 fn download_firewalls(directory: &Path) -> Result<Vec<PathBuf>> {
     let archives = format!("Dir::Cache::archives={}", directory.display());
     std::fs::create_dir_all(directory.join("partial"))?;

@@ -1,4 +1,5 @@
-//! `trireme image`: builds and runs the workshop's Dockerfile, unchanged except for steps that need internet access.
+//! Tests `trireme image` by building the workshop's Dockerfile and running the resulting image. The Dockerfile is
+//! unchanged, except for the steps that need internet access.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -12,7 +13,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Limit for a fully cached build. It takes a fraction of a second, but other tests may keep the disk busy.
+/// Time limit for a fully cached build. Such a build takes a fraction of a second, but other tests may keep the disk
+/// busy.
 const CACHED_BUILD_LIMIT: Duration = Duration::from_secs(2);
 /// The workshop's Dockerfile, with a `wget` from the test registry in place of `apt-get install curl`.
 const WORKSHOP_DOCKERFILE: &str = "FROM ubuntu:18.04

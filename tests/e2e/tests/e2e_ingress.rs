@@ -1,4 +1,5 @@
-//! Ingress through kubectl, sharing ports with a Gateway: the workshop's manifest from 2020 and a current one with TLS.
+//! Tests Ingresses that are created with kubectl and share ports with a Gateway. Uses the workshop's manifest from
+//! 2020, and a current manifest with TLS.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -113,7 +114,8 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
 
     old.apply(WORKSHOP_INGRESS)?;
     expect_response("blog.example.com", "/", 200, "version blog-service")?;
-    // The backend returns the status code in its path, unless the path is rewritten.
+    // The backend responds to `/status/418` with status 418. If the Ingress rewrites the path, the backend responds
+    // with 200 instead.
     expect_response("blog.example.com", "/status/418", 418, "")?;
     expect_response(
         "blog.example.com",
@@ -232,8 +234,8 @@ fn check_removed_controller_ingress_is_not_served(
     wait_for_event(kubectl, "default", "protected", "UnsupportedAccessControl")
 }
 
-/// Checks host ownership between namespaces. The other namespace has no matching Service, so any path that it wins
-/// responds with 503.
+/// Checks that an Ingress in another namespace cannot take over a host name. The other namespace has no matching
+/// Service, so a request that was routed to its Ingress would get status 503.
 fn another_namespace_cannot_take_a_host(
     kubectl: &Kubectl,
     expect_response: ExpectResponse<'_>,
@@ -256,7 +258,7 @@ fn another_namespace_cannot_take_a_host(
         kubectl,
         &format!("-n away create ingress older --class trireme {rules} --dry-run=client -o json"),
     )?;
-    // The controller's status update can conflict with the replacement.
+    // Retry, because `kubectl replace` can conflict with the controller's update of the Ingress status.
     eventually("the Ingress is replaced", TIMEOUT, || {
         let replaced = kubectl.with_input(&["--as", "eve", "replace", "-f", "-"], &edited)?;
         ensure!(replaced.status.success(), "{replaced:?}");
@@ -280,8 +282,9 @@ fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
     [&[number << 3 | 2], &length[..], content].concat()
 }
 
-/// Checks that xDS sends a TLS key only with RBAC permission. A service account without a pod claims the labels that a
-/// Gateway selects, over both xDS protocols.
+/// Checks that the xDS server sends a TLS private key only to a client with RBAC permission for it. The test client
+/// uses a service account that has no pod, and claims to have the labels that a Gateway selects. It tries both delta
+/// and state-of-the-world xDS.
 fn xds_sends_a_key_only_with_permission(kubectl: &Kubectl, scratch: &Path) -> Result<()> {
     let gateway = json!({"apiVersion": "networking.istio.io/v1", "kind": "Gateway", "metadata": {"name": "external"},
         "spec": {"selector": {"app": "external"}, "servers": [{"hosts": [SHOP],

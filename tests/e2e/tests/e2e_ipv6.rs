@@ -1,4 +1,4 @@
-//! IPv6-only and dual-stack clusters, with each IP family as the primary.
+//! IPv6-only clusters, and dual-stack clusters with either IPv4 or IPv6 as the primary IP family.
 
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
@@ -154,7 +154,8 @@ fn create_workloads(kubectl: &Kubectl) -> Result<()> {
     let mut host = pod("host", NODES[1], false);
     host["spec"]["hostNetwork"] = true.into();
     host["spec"]["dnsPolicy"] = "ClusterFirstWithHostNet".into();
-    // Use STRICT from the start, so that readiness proves that probes get past the sidecar.
+    // Use STRICT mTLS from the start. A pod with a sidecar then becomes ready only if its plaintext readiness probes
+    // get past the sidecar.
     let strict = authentication("STRICT");
     let items = [
         strict,
@@ -192,8 +193,8 @@ fn busybox(kubectl: &Kubectl, pod: &str, args: &[&str]) -> Result<String> {
     kubectl.ok(&[&["exec", pod, "--", "/busybox"], args].concat())
 }
 
-/// Makes a pod call `HOST[:PORT][/PATH]` and returns the response. The triggering request uses loopback and so bypasses
-/// any sidecar.
+/// Makes a pod call `HOST[:PORT][/PATH]` and returns the response. The test triggers the call with a request to the
+/// pod's own `/call/` endpoint. That request uses loopback, so it bypasses any sidecar.
 fn call(kubectl: &Kubectl, from: &str, target: &str, seconds: &str) -> Result<String> {
     let url = format!("http://127.0.0.1:8080/call/{target}");
     let script = format!("/busybox timeout {seconds} /busybox wget -q -O - '{url}'");
@@ -371,8 +372,8 @@ fn check_node_endpoints(kubectl: &Kubectl) -> Result<()> {
     expect_greeting(address.parse()?, "web", "web")
 }
 
-/// Checks Ingress to a pod without a sidecar, and over mTLS to one with a sidecar. The gateways reach xDS through the
-/// `kubernetes` Service.
+/// Checks Ingress traffic to a pod without a sidecar, and over mTLS to a pod with a sidecar. The gateways reach the xDS
+/// server through the `kubernetes` Service.
 fn check_ingress(kubectl: &Kubectl, families: usize) -> Result<()> {
     let rules = ["web", "inner"].map(|name| {
         let backend = json!({"service": {"name": name, "port": {"number": 80}}});
@@ -404,7 +405,8 @@ fn check_ingress(kubectl: &Kubectl, families: usize) -> Result<()> {
 fn check_mesh(kubectl: &Kubectl) -> Result<()> {
     let identity = "spiffe://cluster.local/ns/default/sa/default";
     expect_response(kubectl, "member", "inner/headers", identity)?;
-    // A pod that calls itself through its Service passes its own sidecar like any other client.
+    // When a pod calls itself through its Service, the request passes through the pod's own sidecar like a request from
+    // any other client.
     expect_response(kubectl, "inner", "inner/headers", identity)?;
     expect_response(kubectl, "member", "web", GREETING)?;
     for address in service_ips(kubectl, "inner")? {
@@ -421,7 +423,8 @@ fn check_mesh(kubectl: &Kubectl) -> Result<()> {
     for address in &own_addresses {
         expect_blocked(kubectl, "client", &socket_address(*address, 8080))?;
     }
-    // Switching to PERMISSIVE shows that the sidecar blocked the client, and that it intercepts every address.
+    // Switch to PERMISSIVE mode. If the client's requests now succeed, it was the sidecar that rejected them before.
+    // The `x-request-id` header shows that the sidecar intercepts traffic to every address of the pod.
     apply(kubectl, &authentication("PERMISSIVE"))?;
     for address in own_addresses {
         expect_response(
@@ -448,7 +451,8 @@ fn check_policies(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Checks that an IPv4 Service, and a later change of the cluster to IPv4, are rejected.
+/// Checks that an IPv6-only cluster rejects a Service with an IPv4 cluster IP, and that a server refuses to start if
+/// the cluster's CIDRs are changed to IPv4.
 fn check_ipv4_is_rejected(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let error = kubectl.fails(&[
         "create",

@@ -1,4 +1,5 @@
-//! A short Jepsen run that is part of every test run. `cargo run -p jepsen -- all` runs all faults.
+//! A short Jepsen test that is part of the regular test suite. To run the Jepsen tests with all faults, use `cargo run
+//! -p jepsen -- all`.
 
 use anyhow::{Context, Result, bail};
 use jepsen::cluster::Machines;

@@ -1,5 +1,5 @@
-//! LoadBalancer Services with addresses from a MetalLB pool: while node port 80 is in use, when the announcing node
-//! fails, and when another host already has the address.
+//! LoadBalancer Services with addresses from a MetalLB pool. Covers three situations: port 80 is already in use on the
+//! nodes, the node that announces an address fails, and another host already has the address.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -15,8 +15,8 @@ use trireme_network::{run_in, segment, topology};
 
 /// Timeout for any change to take effect.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Deadline for address failover. The node agent's own tests measure less than a second, but this test shares the host
-/// with other clusters.
+/// Deadline for another node to take over an address. The node agent's own tests measure a failover time of less than a
+/// second, but this test shares the host with other clusters.
 const FAILOVER_DEADLINE: Duration = Duration::from_secs(3);
 /// Timeout of one connection attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -89,7 +89,7 @@ fn address(kubectl: &Kubectl, name: &str) -> Result<Ipv4Addr> {
     Ok(eventually(&format!("{name} has an address"), TIMEOUT, check)?.0)
 }
 
-/// Waits for an event with `reason` on the Service, and returns the newest such message.
+/// Waits for an event with `reason` on the Service, and returns the message of the newest such event.
 fn event_message(kubectl: &Kubectl, name: &str, reason: &str) -> Result<String> {
     let selector = format!("involvedObject.name={name},reason={reason}");
     let check = || -> Result<String> {
@@ -194,8 +194,8 @@ fn check_all(cluster: &Cluster) -> Result<()> {
     check_local_policy_and_address_conflict(cluster, &kubectl, second, &subnet_address)
 }
 
-/// Checks that addresses from a ServiceCIDR added at runtime are served, and have IPAddress objects while a Service
-/// uses them.
+/// Checks that cluster IPs from a ServiceCIDR that was added at runtime serve traffic. Each such IP must have an
+/// IPAddress object while a Service uses it.
 fn check_added_service_cidr(cluster: &Cluster, kubectl: &Kubectl, node: &str) -> Result<()> {
     kubectl.apply(
         "
@@ -211,8 +211,8 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
 ",
     )?;
     let machine = cluster.machine(node)?;
-    // The node port is programmed together with the cluster IP. Wait for it, because until then the cluster IP would be
-    // routed out of the cluster.
+    // Wait until the node port works. The node programs it together with the cluster IP, so the cluster IP then works
+    // too. A request to the cluster IP before that point would be routed out of the cluster.
     let port = SocketAddr::new(text(&machine, "address")?.parse()?, 30007);
     eventually("the node port serves traffic", TIMEOUT, || {
         http::get(port, "web", "/", &[])
@@ -263,7 +263,8 @@ fn failover(cluster: &Cluster, first: &str, port: SocketAddr, web: Ipv4Addr) -> 
     let elapsed = lost.elapsed();
     println!("address failover took {elapsed:?}");
     ensure!(elapsed < FAILOVER_DEADLINE, "{elapsed:?}");
-    // After the link returns, both nodes announce the address briefly, and then only the first one does.
+    // After the first node's link is up again, both nodes announce the address briefly. Then only the first node
+    // announces it.
     set_link(cluster, first, "up")?;
     eventually("only the first node announces the address", TIMEOUT, || {
         let now = owners(web)?;

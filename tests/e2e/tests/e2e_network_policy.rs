@@ -104,7 +104,8 @@ spec: {spec}
     policy("nobody", "{podSelector: {}, policyTypes: [Ingress]}")?;
     reach("with default deny", &[])?;
 
-    // Allow a pod selector on a named port, and a namespace selector on all ports. Both clients run on the other node.
+    // Allow traffic from pods that match a pod selector to a named port, and from a namespace that matches a namespace
+    // selector to all ports. Both allowed clients run on a different node than `web`.
     policy(
         "clients",
         "{podSelector: {matchLabels: {app: web}}, ingress: [

@@ -160,8 +160,8 @@ fn wait_for_version(kubectl: &Kubectl, namespace: &str, version: &str) -> Result
     Ok(())
 }
 
-/// Checks port forwarding to a Service, with retries. kubectl may pick a pod that is not listening yet (it has no
-/// readiness probe) or is terminating.
+/// Checks port forwarding to a Service. The check retries, because kubectl may pick a pod that is terminating or not
+/// listening yet. The pods have no readiness probe, so they can be ready before they listen.
 fn port_forward(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     let (text, _) = eventually("port-forward to the Service works", ROLLOUT_TIMEOUT, || {
         get_via_port_forward(kubectl, namespace, "service/web", ":80", "/")
@@ -220,7 +220,8 @@ fn get_via_port_forward(
         .stderr(Stdio::piped())
         .spawn()?;
     let result = (|| {
-        // Keep the pipe open to the end, because kubectl keeps writing and would exit if it were closed.
+        // Keep the stdout pipe open until the request is done. kubectl keeps writing to the pipe, and would exit if the
+        // pipe were closed.
         let mut stdout = BufReader::new(child.stdout.take().context("kubectl has no stdout pipe")?);
         let mut line = String::new();
         stdout.read_line(&mut line)?;

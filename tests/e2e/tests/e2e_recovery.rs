@@ -1,4 +1,5 @@
-//! Disaster recovery from a backup and from one surviving server of three, and encryption at rest for Secrets.
+//! Tests disaster recovery, both from a backup and from the only surviving server of a three-server cluster. Also tests
+//! the encryption of Secrets at rest.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -173,7 +174,8 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     run_ok(&["recover", "--data", survivor, "--others-are-lost"])?;
     cluster.start_machine("server-2", &trireme()?, &args)?;
     wait_for_config_map(&kubectl, "later")?;
-    // The others rejoin, including the first server, which must not bootstrap a new cluster.
+    // The two lost servers rejoin. One of them is the first server, which originally bootstrapped the cluster and must
+    // not bootstrap a new cluster now.
     cluster.start(&size)?;
     wait_for_config_map(&kubectl, "kept")?;
     let servers = cluster.status()?["servers"].clone();
@@ -264,8 +266,8 @@ fn any_file_contains(folder: &Path, text: &str) -> Result<bool> {
     Ok(false)
 }
 
-/// Returns true if `bytes` contains part of `text`. A full match cannot be required, because compression replaces any
-/// four bytes that occur earlier in the block with a back-reference.
+/// Returns true if `bytes` contains part of `text`. The whole text may not appear literally in a compressed file,
+/// because compression replaces any four-byte sequence that already occurred in the same block with a back-reference.
 fn contains_part_of(bytes: &[u8], text: &str) -> bool {
     /// Length of the parts that are searched for, long enough not to match by chance.
     const PART_BYTES: usize = 12;
@@ -303,8 +305,9 @@ fn audit_entries(folder: &Path, verb: &str, name: &str) -> Result<Vec<Value>> {
     Ok(found)
 }
 
-/// Secret values never appear on disk, before or after key rotation and server restarts. A backup restores them into
-/// another cluster. The audit log records who created a Secret, but not its content.
+/// Secret values never appear on disk in plaintext, before or after key rotation and server restarts. The Secrets can
+/// be restored from a backup into another cluster. The audit log records who created a Secret, but not the Secret's
+/// content.
 #[test]
 fn secrets_are_encrypted_at_rest() -> Result<()> {
     let scratch = tempfile::Builder::new()
@@ -347,7 +350,8 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
         "the Secret has an unexpected value"
     );
     secret(&hidden[1])?;
-    // A no-op update must not write, even though re-encryption would produce different bytes.
+    // An update that changes nothing must not write to the store, even though encrypting the same Secret again would
+    // produce different bytes.
     let version = || -> Result<Value> {
         Ok(kubectl.json(&["get", "secret", "hidden"])?["metadata"]["resourceVersion"].take())
     };

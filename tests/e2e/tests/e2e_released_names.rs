@@ -1,4 +1,5 @@
-//! Checks at compile time that released names which have since been renamed still resolve to the current items.
+//! Checks at compile time that the old names of items that were renamed after a release still resolve to the renamed
+//! items.
 
 #![allow(deprecated)]
 

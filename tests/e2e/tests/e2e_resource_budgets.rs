@@ -17,15 +17,15 @@ const UP_LIMIT: Duration = Duration::from_secs(15);
 const MEMORY_LIMIT_BYTES: u64 = 100_000_000;
 /// Limit for the median pod startup time. The target is 300 ms.
 const POD_LIMIT: Duration = Duration::from_secs(1);
-/// Limit for idle CPU usage, in percent of a core; the target is 2 %. On a slow host the leader uses up to 2.5 %. In
-/// the same run of `scripts/bench.sh release`, the leader of the first release (12b4c14) uses about 14 % more CPU than
-/// that.
+/// Limit for a server's idle CPU usage, in percent of a core. The target is 2 %. On a slow host, the leader uses up to
+/// 2.5 %. For comparison, in the same run of `scripts/bench.sh release`, the leader of the first release (12b4c14) uses
+/// about 14 % more CPU than the leader of the current version.
 const CPU_LIMIT_PERCENT: f64 = 3.0;
 /// Measurement window, long compared with the 10 ms resolution of CPU time.
 const IDLE_WINDOW: Duration = Duration::from_secs(10);
-/// Maximum number of measurement windows; the lowest usage counts. Taking the minimum is safe: other load on the host
-/// can only raise a server's CPU usage (through cold caches), and a server that is not really idle is busy in every
-/// window.
+/// Maximum number of measurement windows. The result is the lowest CPU usage in any window. Taking the minimum cannot
+/// hide a regression: other load on the host can only raise a server's CPU usage (through cold caches), and a server
+/// that is not really idle is busy in every window.
 const IDLE_WINDOWS: usize = 6;
 
 #[test]
@@ -149,7 +149,8 @@ impl IdleServer {
     }
 }
 
-/// Starts pods sequentially. Returns the times from each create call to the watch event that reports it running.
+/// Starts pods sequentially. For each pod, returns the time from the create request to the watch event that reports the
+/// pod as running.
 async fn pod_starts(cluster: &Cluster) -> Result<Vec<Duration>> {
     let client = client(cluster)?;
     let mut times = Vec::new();

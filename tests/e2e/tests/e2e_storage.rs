@@ -220,15 +220,16 @@ fn wait_until_mounted(kubectl: &Kubectl, pod: &str) -> Result<()> {
     Ok(())
 }
 
-/// Follows `docs/operations/backup-and-disaster-recovery.md` with three claims: one intact, one whose directory is
-/// lost, and one newer than the backup.
+/// Follows the restore procedure in `docs/operations/backup-and-disaster-recovery.md` with three
+/// PersistentVolumeClaims. The first claim is intact, the volume directory of the second has been lost, and the third
+/// was created after the backup.
 #[test]
 fn volume_data_survives_a_restore_and_is_never_recreated_empty() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
     restore_and_rejoin(&cluster).with_context(|| cluster.logs())?;
 
-    // `trireme down` on a copy of `up.json` must delete only the copy's directory. On the real directory, it must keep
-    // files that it did not create.
+    // If `trireme down` runs on a directory that contains a copy of `up.json`, it must delete only that directory. If
+    // it runs on the real data directory, it must keep the files that Trireme did not create.
     let (data, copy) = (cluster.data(), cluster.scratch().join("copy"));
     std::fs::create_dir(&copy)?;
     std::fs::copy(data.join("up.json"), copy.join("up.json"))?;

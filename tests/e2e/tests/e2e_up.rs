@@ -97,7 +97,8 @@ fn down_stops_cluster_whose_files_were_deleted() -> Result<()> {
     Ok(())
 }
 
-/// Stale state from before a host reboot must not affect another cluster that has since taken the same ID.
+/// A state file that is left over from before a host reboot must not affect another cluster that has since taken the
+/// same cluster ID.
 #[test]
 fn cluster_id_is_exclusive() -> Result<()> {
     let arguments = ["--servers", "1", "--nodes", "1", "--no-sample"];
@@ -154,7 +155,8 @@ fn interrupted_up_leaves_nothing_behind() -> Result<()> {
         .arg(&data)
         .stdout(Stdio::piped())
         .spawn()?;
-    // `up.json` is created first. Once it exists, there is something to clean up.
+    // Wait for `up.json`. `trireme up` creates this file first, so once the file exists, an interruption leaves
+    // something to clean up.
     let file = data.join("up.json");
     let state = loop {
         if let Ok(text) = std::fs::read(&file) {

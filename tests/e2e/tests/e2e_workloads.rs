@@ -48,7 +48,7 @@ fn create_cron_job(kubectl: &Kubectl, image: &str) -> Result<()> {
     let flags = ["--schedule=* * * * *", "--", "true"];
     let image = format!("--image={image}");
     kubectl.ok(&[&["create", "cronjob", "tidy", image.as_str()][..], &flags].concat())?;
-    // Trigger it manually, as a user would to test it.
+    // Trigger the CronJob manually, as a user would do to test it.
     kubectl.ok(&["create", "job", "now", "--from=cronjob/tidy"])?;
     wait_for_job(kubectl, "now")
 }

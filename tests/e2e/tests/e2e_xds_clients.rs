@@ -1,5 +1,6 @@
-//! Third-party xDS clients: unmodified Envoy and proxyless gRPC get their configuration from real servers and route to
-//! real upstreams by a VirtualService. Envoy also uses mTLS with a sidecar, as both client and server.
+//! Third-party xDS clients. Unmodified Envoy and proxyless gRPC get their configuration from real Trireme servers, and
+//! route to real upstreams according to a VirtualService. Envoy also exchanges mTLS traffic with a Trireme sidecar,
+//! both as client and as server.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,7 +21,8 @@ const GATEWAY_PORT: u16 = 18080;
 const ADMIN_PORT: u16 = 15900;
 /// Ports of the v1 and v2 gRPC upstreams, in the node's network namespace.
 const GRPC_PORTS: [u16; 2] = [19001, 19002];
-/// Number of requests over which a traffic split is measured. At 75 %, the standard deviation is 2.2 %.
+/// Number of requests over which a traffic split is measured. For an expected share of 75 %, the standard deviation of
+/// the measured share is 2.2 percentage points.
 const SAMPLE_SIZE: u32 = 400;
 /// Allowed deviation from the split: five standard deviations.
 const TOLERANCE: f64 = 0.11;
@@ -79,8 +81,9 @@ spec:
   - {name: v2, labels: {version: v2}}
 ";
 
-/// A sidecar pod with STRICT mTLS. Envoy routes to it from two ports, one of which requires mTLS. The pod reaches that
-/// port through two Services: `envoy` expects Envoy's identity, and `impostor` expects a different one.
+/// A pod with a sidecar and STRICT mTLS. Envoy listens on two ports and routes requests from both to this pod. One of
+/// the two ports requires mTLS. The pod can call that port through two Services: `envoy` expects Envoy's identity, and
+/// `impostor` expects a different identity.
 const MTLS_MANIFEST: &str = "
 apiVersion: v1
 kind: Namespace
@@ -152,7 +155,8 @@ spec:
     )
 }
 
-/// Returns a VirtualService that sends one user and `to_v2` percent of other traffic to v2, and the rest to v1.
+/// Returns a VirtualService that sends all requests from one specific user to v2. Of the other requests, it sends
+/// `to_v2` percent to v2 and the rest to v1.
 fn virtual_service(name: &str, hosts: &str, to: &str, gateways: &str, to_v2: u32) -> String {
     format!(
         "
@@ -298,7 +302,8 @@ impl Fixture {
         Ok(ChildGuard(child))
     }
 
-    /// Returns the server of a connected workload and its sync state per xDS type.
+    /// Returns the control plane server that a workload is connected to, and the workload's sync state for each xDS
+    /// resource type.
     fn states(&self, workload: &str) -> Result<(String, BTreeMap<String, String>)> {
         let status: Value =
             serde_json::from_str(&self.trireme(&["mesh", "status", "-o", "json"])?)?;
@@ -380,7 +385,8 @@ impl Fixture {
         let changed = std::time::Instant::now();
         self.kubectl
             .apply(&virtual_service("web", "web.example", "web", "gate", 100))?;
-        // With the old 25 % split, 20 consecutive v2 responses would be practically impossible.
+        // The previous route sent only 25 % of requests to v2. Twenty consecutive responses from v2 therefore show that
+        // the new route is in effect.
         eventually("all requests go to v2", TIMEOUT, || {
             for _ in 0..20 {
                 ensure!(self.responding_version(&[])? == "v2");

@@ -41,7 +41,7 @@ pub type CaseFuture = Pin<Box<dyn Future<Output = Result<Observation>> + Send>>;
 pub type Script = Box<dyn Fn(Fixture) -> CaseFuture + Send + Sync>;
 pub type Configuration = Box<dyn Fn(&CaseScope) -> Resources + Send + Sync>;
 
-/// Number of requests in a timing measurement. The fastest one counts.
+/// Number of requests in a timing measurement. The result is the duration of the fastest request.
 const TIMING_SAMPLES: usize = 4;
 /// Relative tolerance for durations.
 const RELATIVE_TIME_TOLERANCE: f64 = 0.05;
@@ -132,8 +132,8 @@ impl Fixture {
         client::send(self.scope.listener, &request).await
     }
 
-    /// Pushes changed routes and endpoints, then repeats `request`, numbered from `first`, until `is_applied` confirms
-    /// the change. Returns all responses received.
+    /// Pushes changed routes and endpoints to the proxy. Then sends `request` repeatedly until `is_applied` confirms
+    /// the change. The request numbers start at `first`. Returns all responses received.
     pub async fn change(
         &self,
         resources: &Resources,
@@ -181,7 +181,8 @@ impl Fixture {
         let mut list = Vec::new();
         for (index, attempt) in self.attempts(number).into_iter().enumerate() {
             let mut request = self.normalize(attempt.request);
-            // The remaining timeout of a retry varies by milliseconds, so mask it.
+            // On a retry, the header with the remaining timeout varies by a few milliseconds between runs, so mask its
+            // value.
             if are_retries
                 && index > 0
                 && let Some(remaining) =
@@ -310,8 +311,9 @@ impl Fixture {
         Ok(sample)
     }
 
-    /// Returns the shortest duration of several requests, numbered from 1, and the tolerance for comparing it. The
-    /// minimum is used because load can only delay a response.
+    /// Sends `request` several times, with request numbers starting at 1. Returns the shortest duration, including the
+    /// earlier measurement `first`, and the tolerance for comparing that duration between the proxies. The minimum is
+    /// used because load can only delay a response.
     pub async fn min_duration(&self, request: &Request, first: Duration) -> Result<(f64, f64)> {
         let mut shortest = first;
         for number in 1..TIMING_SAMPLES {

@@ -54,13 +54,13 @@ impl Request {
         self
     }
 
-    /// Sets a header, replacing any with the same name.
+    /// Sets a header, replacing any existing headers with the same name.
     pub fn header(mut self, name: &str, value: &str) -> Request {
         self.headers.retain(|(key, _)| key != name);
         self.append_header(name, value)
     }
 
-    /// Appends a header, keeping any with the same name.
+    /// Appends a header, keeping any existing headers with the same name.
     pub fn append_header(mut self, name: &str, value: &str) -> Request {
         self.headers.push((name.to_owned(), value.to_owned()));
         self

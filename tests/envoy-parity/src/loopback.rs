@@ -10,7 +10,7 @@ const HOST_PORT: u16 = 9001;
 const UNREACHABLE_PORT: u16 = 9900;
 
 /// The resource names and addresses of one case for one proxy. Both proxies share the same upstreams, because
-/// consistent hashing depends on their addresses.
+/// consistent hashing depends on the upstreams' addresses.
 #[derive(Clone, Debug)]
 pub struct CaseScope {
     /// Prefix of the names of all of the case's resources.
@@ -24,7 +24,8 @@ pub struct CaseScope {
     pub access_log: String,
 }
 
-/// Returns this run's second octet within 127.0.0.0/8, derived from the process ID.
+/// Returns the second octet of the loopback addresses (in 127.0.0.0/8) that this test run uses. It is derived from the
+/// process ID.
 fn network() -> u8 {
     let pid = std::process::id() % 120;
     64 + u8::try_from(pid).unwrap_or(0)

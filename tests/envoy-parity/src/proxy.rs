@@ -170,8 +170,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Returns the counters and gauges whose names start with `prefix`. Unused ones are omitted, which saves Envoy a
-    /// lot of work.
+    /// Returns the counters and gauges whose names start with `prefix`. Statistics that have never been updated are
+    /// omitted (`usedonly`), which makes the request much cheaper for Envoy.
     pub async fn statistics(&self, prefix: &str) -> Result<BTreeMap<String, u64>> {
         let request =
             Request::get(&format!("/stats?usedonly&filter={prefix}")).header("connection", "close");

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// Normal quantile for a false-positive rate of 1 in 10,000. With a few dozen statistical cases per run, about one run
-/// in several hundred has a false failure.
+/// Quantile of the standard normal distribution that corresponds to a false-positive rate of 1 in 10,000 per
+/// comparison. With a few dozen statistical cases per run, about one run in several hundred has a false failure.
 const NORMAL_QUANTILE: f64 = 3.719;
 
 /// Returns the chi-squared critical value at p = 0.0001 for the given degrees of freedom, using the Wilson-Hilferty
@@ -15,7 +15,8 @@ pub fn chi_squared_limit(degrees_of_freedom: usize) -> f64 {
     degrees_of_freedom * (1.0 - spread + NORMAL_QUANTILE * spread.sqrt()).powi(3)
 }
 
-/// Returns Pearson's statistic for two samples having the same distribution, and its degrees of freedom.
+/// Returns Pearson's chi-squared statistic for the hypothesis that two samples have the same distribution, and the
+/// number of degrees of freedom.
 pub fn two_samples(one: &BTreeMap<String, u64>, other: &BTreeMap<String, u64>) -> (f64, usize) {
     #[expect(clippy::cast_precision_loss, reason = "counts of a few thousand")]
     let number = |count: u64| count as f64;

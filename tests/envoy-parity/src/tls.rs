@@ -28,7 +28,8 @@ pub fn generate() -> Result<Identity> {
     // Ignore the error if another thread has already installed the same provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let ca_key = rcgen::KeyPair::generate()?;
-    // Give the CA its own name. With the same name as the certificate, the certificate would look self-signed.
+    // Give the CA its own distinguished name. If the CA had the same name as the certificate that it issues, that
+    // certificate would look self-signed.
     let mut parameters = rcgen::CertificateParams::new(Vec::new())?;
     let name = &mut parameters.distinguished_name;
     name.push(rcgen::DnType::CommonName, "the oracle's authority");
@@ -58,7 +59,7 @@ pub fn identity() -> &'static Identity {
     IDENTITY.get_or_init(|| generate().expect("failed to generate the test certificates"))
 }
 
-/// Returns the PEM certificate of a CA that has signed nothing in use.
+/// Returns the PEM certificate of a new CA that has not signed any certificate that the tests use.
 ///
 /// # Errors
 /// Fails if key generation fails.
@@ -70,7 +71,8 @@ fn protocols(names: &[&str]) -> Vec<Vec<u8>> {
     names.iter().map(|name| name.as_bytes().to_vec()).collect()
 }
 
-/// Returns a TLS acceptor that accepts a client certificate from the test CA, or none.
+/// Returns a TLS acceptor for which client certificates are optional. If a client presents a certificate, it must be
+/// from the test CA.
 pub fn acceptor(alpn: &[&str]) -> Result<TlsAcceptor> {
     let identity = identity();
     let key = PrivateKeyDer::try_from(identity.key.clone()).map_err(anyhow::Error::msg)?;

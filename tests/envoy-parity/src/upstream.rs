@@ -1,12 +1,13 @@
 //! Scripted upstream servers. Each request specifies how the server responds, and the servers record every request.
 //!
-//! The `x-plan` header lists, for each host or for all (`*`), the actions for the first, second and later requests with
-//! the same `x-key`. The last action repeats: `0=503,200;*=reset`. An action is a status, `reset`, `close` (without a
-//! response), `half` (a truncated body, then close), `204-long` (a 204 with a forbidden body) or `hang`. It may add a
-//! delay (`+after:MS`) and headers (`503+retry-after:1`).
+//! The `x-plan` header contains a list of actions for each host, or for all hosts (`*`), for example
+//! `0=503,200;*=reset`. The first request with a given `x-key` gets the first action, the second request gets the
+//! second action, and so on. The last action repeats. An action is a status, `reset`, `close` (without a response),
+//! `half` (a truncated body, then close), `204-long` (a 204 with a forbidden body) or `hang`. An action may add a delay
+//! (`+after:MS`) and headers (`503+retry-after:1`).
 //!
-//! TLS and HTTP/2 are served by hyper (`http2`). Plaintext HTTP/1.1 is served byte by byte, optionally after a PROXY
-//! protocol header (`proxy_protocol`).
+//! TLS and HTTP/2 are served by hyper (`http2`). Plaintext HTTP/1.1 is served without an HTTP library, with control
+//! over every byte, optionally after a PROXY protocol header (`proxy_protocol`).
 
 mod http2;
 mod proxy_protocol;

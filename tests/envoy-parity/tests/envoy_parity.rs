@@ -86,8 +86,8 @@ fn proxy_matches_envoy() -> Result<()> {
     let (failed_once, mut outcomes): (Vec<_>, Vec<_>) = round(cases, sides)?
         .into_iter()
         .partition(|outcome| outcome.verdict().0 == FAILED_COLUMN);
-    // Cases that depend on timing or randomness can fail under load, so rerun the failed ones on their own. Real
-    // differences fail again.
+    // Cases that depend on timing or randomness can fail under load. Rerun the failed cases without the other cases. A
+    // case that shows a real difference between the proxies fails again.
     if !failed_once.is_empty() {
         println!("\nrerunning the failed cases on their own, with new proxies:");
         let mut cases = envoy_parity::cases::all();
@@ -200,7 +200,7 @@ fn scope_for(
     CaseScope::new(&name, number, case.hosts, side, log.display().to_string())
 }
 
-/// Runs a case on one proxy after the other, so that they do not affect each other's timings.
+/// Runs a case on the two proxies one after the other, so that the proxies do not affect each other's timings.
 async fn run(case: &Case, fixtures: Vec<Fixture>) -> Result<()> {
     let mut observed: Vec<Observation> = Vec::new();
     for fixture in fixtures {

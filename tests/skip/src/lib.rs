@@ -17,7 +17,8 @@ pub fn skip(reason: impl Display) {
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// Formats one report. It starts on a new line because the harness may have printed `test NAME ... ` already.
+/// Formats one `SKIPPED` line. The text starts with a newline, because the harness may already have printed `test NAME
+/// ... ` on the current line.
 fn report(program: &str, thread: Option<&str>, reason: &str) -> String {
     let file = program.rsplit('/').next().unwrap_or(program);
     // Cargo appends a hash to the name of a test binary.

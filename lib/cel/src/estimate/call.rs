@@ -82,7 +82,8 @@ impl CostEstimator<'_> {
         Some(self.entry(one)?.union(self.entry(other)?))
     }
 
-    /// Returns the element size of an index operation, and propagates the schema if the list or map is input data.
+    /// Returns the size of the element that an index operation yields. If the indexed list or map is input data, also
+    /// records the element's schema for this node.
     fn index_result_size(&mut self, of: &Expression, arguments: &[Expression]) -> Option<Range> {
         let within = arguments.first()?;
         let size = self.entry(within).map(|entry| entry.value);

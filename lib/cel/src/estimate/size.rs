@@ -31,7 +31,7 @@ impl Range {
         }
     }
 
-    /// Converts the empty range to zero.
+    /// Returns `Range::ZERO` for the empty range, and any other range unchanged.
     pub fn or_zero(self) -> Range {
         if self == Range::none() {
             Range::ZERO

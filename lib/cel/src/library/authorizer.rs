@@ -21,7 +21,7 @@ pub trait CelAuthorizer: Debug {
 pub struct CheckAttributes {
     /// Namespace and name of the service account to check. If unset, the check applies to the requesting user.
     pub account: Option<(String, String)>,
-    /// Set for non-resource requests, which use only `verb` of the fields below.
+    /// The URL path of a non-resource request. If it is set, all fields below except `verb` are ignored.
     pub path: Option<String>,
     pub group: String,
     pub resource: String,

@@ -41,7 +41,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
         ("int", Value::Timestamp(time)) => Value::Int(time.as_second()),
         ("int", Value::Uint(number)) => Value::Int(i64::try_from(*number).map_err(|_| overflow())?),
         ("int", Value::Double(number)) => {
-            // A double cannot represent `i64::MAX` exactly, so both bounds are excluded.
+            // A double cannot represent `i64::MAX` exactly, so the accepted range excludes both -2^63 and 2^63.
             if !(number.is_finite() && number.abs() < i64::MAX as f64) {
                 return Err(overflow());
             }

@@ -77,7 +77,8 @@ pub fn validate_format_string(template: &str, types: &[Type]) -> Result<(), Eval
     }
 }
 
-/// Parses the optional precision, such as `.3`, that precedes a verb. Returns it and the remaining input.
+/// Parses the optional precision, such as `.3`, that precedes a format verb such as `f`. Returns the precision and the
+/// remaining input.
 fn precision(text: &str) -> Result<(usize, &str), EvalError> {
     let Some(after) = text.strip_prefix('.') else {
         return Ok((PRECISION, text));
@@ -232,7 +233,8 @@ fn format_as_string(value: &Value<'_>, meter: &Meter) -> Result<String, EvalErro
 
 /// Formats an element of a list or map as a CEL literal.
 fn format_as_literal(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
-    // Lists can share their items, so a cheap value can format to an exponentially long string.
+    // Charge for the output. A nested list can refer to the same item many times, so a value that was cheap to build
+    // can format to an exponentially long string.
     meter.allocate_items(1)?;
     let formatted = format_as_string(value, meter)?;
     meter.allocate(formatted.len())?;

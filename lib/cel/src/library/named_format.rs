@@ -10,9 +10,10 @@ use crate::value::{EvalResult, Value};
 #[derive(Debug)]
 pub struct NamedFormat {
     pub name: &'static str,
-    /// Returns the validation errors of a string, or none if it has the format.
+    /// Returns the validation errors of a string, or an empty list if the string matches the format.
     validate: fn(&str) -> Vec<String>,
-    /// Equivalent regular expression length, which determines the cost of validation.
+    /// Length of a regular expression that is equivalent to this format. The cost of validation is computed from this
+    /// length.
     pub regex_len: u64,
 }
 

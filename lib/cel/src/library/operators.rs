@@ -145,7 +145,7 @@ fn add<'a>(call: &Call, one: Value<'a>, other: Value<'a>, meter: &Meter) -> Eval
     }
 }
 
-/// Returns the value at a map key or list index, if present. An empty optional contains nothing.
+/// Returns the value at a map key or list index, if present. A lookup in an empty optional returns `None`.
 pub fn find<'a>(of: &Value<'a>, key: &Value<'a>) -> Result<Option<Value<'a>>, EvalError> {
     match of {
         Value::Map(map) => map.find(key),

@@ -101,14 +101,15 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
 
 /// Work steps charged per unit of a regular expression's compile cost.
 const STEPS_PER_COMPILE_UNIT: u64 = 4;
-/// Number of NFA state visits that count as one work step, assuming that a search visits every state for every byte.
-/// Real searches rarely visit that many states. A constant pattern is chosen by the author of the rule, so it is
-/// charged less than a pattern that comes from the input data.
+/// Number of NFA state visits that count as one work step. The charge assumes that a search visits every state for
+/// every byte, although real searches rarely visit that many states. A constant pattern is written by the rule's author
+/// and is more trusted, so it is charged less than a pattern that comes from the input data.
 const VISITS_PER_STEP: u64 = 64;
 const CONSTANT_PATTERN_VISITS_PER_STEP: u64 = 1024;
 
-/// Returns the regular expression of a call, which is precompiled if it is a constant. Charges for compiling it and for
-/// searching `text`, because the Kubernetes cost only accounts for the pattern's length.
+/// Returns the regular expression of a call. A constant pattern is already compiled. Charges work steps for compiling
+/// the pattern and for searching `text`, because the Kubernetes cost model accounts only for the pattern's length, not
+/// its complexity.
 fn regex<'c>(
     call: &'c Call,
     source: &str,
@@ -168,7 +169,7 @@ fn last_index<'a>(text: &str, part: &str, from: Option<i64>) -> EvalResult<'a> {
     let mut end = match from {
         None => text.len(),
         Some(from) => match byte_offset(text, checked_index(from, usize::MAX)?) {
-            // A match that starts at `from` extends past it.
+            // Extend the searched range by the length of `part`, so that it includes a match that starts at `from`.
             Some(start) => (start + part.len()).min(text.len()),
             None => return Ok(Value::Int(-1)),
         },
@@ -207,7 +208,8 @@ fn split<'a>(text: &str, separator: &str, limit: Option<i64>, meter: &Meter) -> 
         let parts = text.splitn(limit, separator).map(Value::text);
         return Ok(Value::list(parts.collect()));
     }
-    // An empty separator splits into characters. The last part takes the remainder.
+    // An empty separator splits the string into characters. If the number of parts reaches the limit, the last part
+    // contains the rest of the string.
     let mut parts = Vec::new();
     let mut rest = text;
     while let Some(ch) = rest.chars().next() {

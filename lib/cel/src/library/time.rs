@@ -35,7 +35,8 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
             parsed.map_err(|_| EvalError::error("timestamp overflow"))
         }
         ("timestamp", [Value::String(text)]) => {
-            // `timestamp()` requires a time zone. Only schema formats accept a timestamp without one.
+            // `timestamp()` requires a time zone. The shared parser also accepts a timestamp without a time zone, which
+            // is valid only in schema format validation.
             let zoned = text.ends_with(['Z', 'z']) || text.rfind(['+', '-']) > text.find('T');
             let parsed = time::date_time(text).filter(|_| zoned);
             parsed.map(Value::Timestamp).ok_or_else(conversion_error)

@@ -68,7 +68,8 @@ impl ClusterAccess {
         let credentials = Arc::new(Credentials::new(user, cluster, ca_pem.as_deref())?);
         let mut tls = server_verification(entry, ca_pem.as_deref())?;
         tls.client_auth_cert_resolver = credentials.clone();
-        // A resumed session would keep the identity of a client certificate that has been replaced.
+        // Disable TLS session resumption. After the client certificate is replaced, a resumed session would still
+        // authenticate with the old certificate.
         tls.resumption = Resumption::disabled();
         tls.alpn_protocols = vec![b"h2".to_vec()];
         Ok(ClusterAccess {
@@ -112,15 +113,16 @@ impl ClusterAccess {
         self.ca_pem.as_deref()
     }
 
-    /// Returns the user's credentials. The TLS settings present their client certificate; requests need their headers.
+    /// Returns the user's credentials. The TLS configuration already presents the client certificate, but the caller
+    /// must add the credentials' headers to each request.
     pub fn credentials(&self) -> &Arc<Credentials> {
         &self.credentials
     }
 
     /// Returns a configuration for [`Client::with_credentials`].
     ///
-    /// With `tls-server-name`, the server is listed under that name, which is used for SNI and verification, and the dialer
-    /// maps it to the real address.
+    /// If the kubeconfig sets `tls-server-name`, the configuration lists the server under that name, so that the name
+    /// is used for SNI and certificate verification. The dialer maps the name back to the real address.
     pub fn config(&self, field_manager: &str) -> ClientConfig {
         let tls = rustls::ClientConfig::clone(&self.tls);
         ClientConfig {
@@ -143,9 +145,9 @@ impl ClusterAccess {
                 true => address.clone(),
                 false => requested,
             };
-            // Without certificate verification, dial only the configured address. A member address that the cluster
-            // advertises may belong to another cluster on the caller's network, and only verification could detect
-            // that.
+            // Without certificate verification, dial only the configured address. On the caller's network, a member
+            // address that the cluster advertises may lead to a different cluster, and only certificate verification
+            // could detect the mix-up.
             if !verifies_server && target != address {
                 let error = io::Error::other(format!(
                     "with insecure-skip-tls-verify, only {address} is contacted"
@@ -198,7 +200,7 @@ fn host_and_port(entry: &Entry<Cluster>) -> Result<(String, u16), KubeconfigErro
     Ok((host.to_owned(), port))
 }
 
-/// Returns TLS settings that trust the CA bundle or, without one, the system's trust roots.
+/// Returns TLS settings that trust the CA bundle, or the system's trust roots if there is no bundle.
 fn server_verification(
     entry: &Entry<Cluster>,
     ca_pem: Option<&str>,

@@ -19,12 +19,14 @@ use super::KubeconfigError;
 use super::exec::Plugin;
 use super::file::{Cluster, Entry, Pem, User, read_referenced};
 
-/// How long the contents of token and certificate files are cached. client-go reloads a token file as often.
+/// How long the contents of token and certificate files are cached. client-go reloads a token file at the same
+/// interval.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// An exec plugin's credential is replaced this long before it expires, so that it does not expire in transit.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 
-/// The credentials of a kubeconfig user. As a certificate resolver it presents the current client certificate.
+/// The credentials of a kubeconfig user. This type is also a rustls client certificate resolver, which supplies the
+/// current client certificate.
 pub struct Credentials {
     /// Description of the kubeconfig user, for error messages.
     entry: String,
@@ -118,8 +120,8 @@ impl Credentials {
         let loaded = match &self.source {
             Source::Fields(fields) => match self.read(fields) {
                 Ok(loaded) => loaded,
-                // A certificate file and its key file are not replaced atomically, so they may not match for a moment.
-                // The next request reads them again.
+                // A certificate file and its key file are not replaced together atomically, so they may not match for a
+                // moment. Keep the previous credentials; the next request reads the files again.
                 Err(error) => {
                     tracing::debug!(%error, "failed to reload credentials; keeping the previous ones");
                     return Ok(());

@@ -1,4 +1,4 @@
-//! Kubeconfig errors. None of them contains a credential.
+//! Kubeconfig errors. No error message contains a credential.
 
 use std::io;
 use std::path::PathBuf;

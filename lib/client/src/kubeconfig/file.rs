@@ -47,7 +47,7 @@ pub(super) struct Cluster {
     pub certificate_authority: String,
     pub certificate_authority_data: String,
     pub proxy_url: String,
-    /// Only passed on to exec plugins: this client never requests compression.
+    /// This setting is only passed on to exec plugins. The client itself never requests compression.
     #[serde(deserialize_with = "boolean")]
     pub disable_compression: bool,
     pub extensions: Vec<Value>,
@@ -104,7 +104,7 @@ pub(super) struct Entry<T> {
     pub value: T,
 }
 
-/// PEM that an entry embeds or refers to.
+/// PEM data that a kubeconfig entry either embeds or refers to by file path.
 pub(super) enum Pem {
     Embedded(String),
     File(PathBuf),
@@ -266,7 +266,8 @@ fn normalize(value: &mut Value) {
     }
 }
 
-/// Accepts the booleans of YAML 1.1 too, which is the version that kubectl reads.
+/// Deserializes a boolean. Also accepts the YAML 1.1 spellings, such as `yes` and `no`, because kubectl parses YAML
+/// 1.1.
 fn boolean<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     let value = Value::deserialize(deserializer)?;
     match (
@@ -298,7 +299,8 @@ fn read_text(path: &Path) -> io::Result<String> {
     decode_text(bytes)
 }
 
-/// Decodes UTF-8, or UTF-16 with a BOM as PowerShell's `>` writes it, and removes the BOM.
+/// Decodes text and removes its byte order mark (BOM). Accepts UTF-8, and also UTF-16 with a BOM, which PowerShell's
+/// `>` redirection writes.
 pub(super) fn decode_text(bytes: Vec<u8>) -> io::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.as_chunks::<2>().0.iter().copied().map(unit).collect();

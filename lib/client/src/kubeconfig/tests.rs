@@ -37,7 +37,8 @@ impl Files {
         Kubeconfig::load(&self.write("config", document(cluster, user)))?.select(None)
     }
 
-    /// Returns a user whose v1beta1 plugin is this shell script, run in the directory of the files.
+    /// Returns the fields of a kubeconfig user whose v1beta1 exec plugin runs `script`. The script runs in the test's
+    /// temporary directory.
     fn plugin(&self, script: &str, fields: &str) -> String {
         let directory = self.0.path().display();
         self.write("plugin.sh", format!("cd {directory}\n{script}"));
@@ -147,7 +148,7 @@ async fn the_first_file_wins_and_paths_are_relative_to_the_defining_file() {
     assert_eq!(authorization(&access).await, "Bearer from-one");
     assert!(Kubeconfig::merge(&paths[..4]).unwrap().is_empty());
     assert!(failure(Kubeconfig::load(&paths[1])).contains("failed to read"));
-    // Skipping a damaged file would select the next file's cluster.
+    // A damaged file is an error. If it were skipped, the next file's cluster would be selected instead.
     let damaged = [files.write("damaged", "a: ["), paths[5].clone()];
     assert!(failure(Kubeconfig::merge(&damaged)).contains("failed to parse"));
 }

@@ -7,13 +7,14 @@ use trireme_model::kinds;
 
 use crate::support::FakeCluster;
 
-/// Timeout that only stops a test that would otherwise hang.
+/// A generous timeout whose only purpose is to stop a test that hangs.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn unread_watches_do_not_block_other_watches() {
     const WATCHES: usize = 8;
-    /// Number of objects. At 100 kB each, every watch has more than a stream window to deliver.
+    /// Number of objects. At 100 kB per object, every watch has more data to deliver than fits in its HTTP/2 stream
+    /// window.
     const OBJECTS: usize = 15;
 
     let cluster = FakeCluster::start(1);
@@ -32,7 +33,7 @@ async fn unread_watches_do_not_block_other_watches() {
         for _ in 0..WATCHES {
             watches.push(client.watch(kinds::CONFIG_MAP, &options).await.unwrap());
         }
-        // The newest watch is read first, while all older ones are stalled. None of them loses an event.
+        // Read the newest watch first, while all older watches are stalled. No watch may lose an event.
         for watch in watches.iter_mut().rev() {
             for _ in 0..OBJECTS {
                 assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Added(_)))));

@@ -9,7 +9,7 @@ use trireme_model::{kinds, meta};
 
 use crate::support::FakeCluster;
 
-/// Timeout that only stops a test that would otherwise hang.
+/// A generous timeout whose only purpose is to stop a test that hangs.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn next(changes: &mut Receiver<Change>) -> Change {

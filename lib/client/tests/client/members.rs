@@ -20,7 +20,8 @@ use trireme_model::meta;
 
 use crate::support::{FakeCluster, Faults};
 
-/// Maximum failover time, in simulated time. A node that sends no heartbeat for 10 s is tainted.
+/// Maximum failover time, in simulated time. Failover must be fast because a node that sends no heartbeat for 10 s is
+/// tainted.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct FakeMembers(pub Arc<Faults>);
@@ -148,7 +149,7 @@ async fn a_plain_client_tracks_members_and_a_fixed_one_does_not() {
     plain.get(CONFIG_MAP, "default", "a").await.unwrap();
     assert_eq!(plain.preferred_server(), "s1:6443");
     fixed.get(CONFIG_MAP, "default", "a").await.unwrap_err();
-    // A call about one particular server is never sent to a discovered one.
+    // A call that concerns one particular server is never sent to a discovered member.
     plain.server_status().await.unwrap_err();
 }
 

@@ -82,7 +82,8 @@ impl TestCa {
         }
     }
 
-    /// Returns a server identity that presents `other`'s CA certificate after a leaf that `other` did not sign.
+    /// Returns a server identity whose chain consists of a leaf certificate that `other` did not sign, followed by
+    /// `other`'s CA certificate.
     pub fn impostor(other: &TestCa) -> TestCa {
         let mut impostor = TestCa::new("impostor");
         let chain = vec![impostor.leaf.0.clone(), other.certificate.der().clone()];

@@ -74,7 +74,8 @@ impl Rule {
 pub struct Constraints {
     rules: Vec<Rule>,
     excluded: Vec<Rule>,
-    /// If true, an empty rule list matches every request instead of none, as bindings require.
+    /// If true, an empty rule list matches every request, which is the behavior of policy bindings. If false, an empty
+    /// rule list matches no request.
     empty_matches_all: bool,
     equivalent: bool,
     namespaces: Result<LabelSelector, String>,
@@ -122,7 +123,7 @@ impl Constraints {
     }
 
     /// Returns the kind under which the request matches the rules, if any. The first entry of `kinds` is the requested
-    /// kind; the others are the same resource in other API versions (`matchPolicy: Equivalent`).
+    /// kind; the other entries are the same resource in other API versions, for `matchPolicy: Equivalent`.
     pub fn matching_kind<'a>(&self, request: &Request<'_>, kinds: &'a [Kind]) -> Option<&'a Kind> {
         let candidates = match self.equivalent {
             true => kinds,
@@ -136,7 +137,7 @@ impl Constraints {
             {
                 return Some(requested_kind);
             }
-            // Among the equivalent versions, the first matching rule decides.
+            // Try the equivalent API versions, and use the version that the earliest rule matches.
             let mut others = rules
                 .iter()
                 .flat_map(|rule| candidates.iter().skip(1).map(move |kind| (rule, kind)));
@@ -152,8 +153,9 @@ impl Constraints {
         }
     }
 
-    /// Returns true if the namespace selector matches. `namespace` is the request's Namespace object, or the written
-    /// object if that is a Namespace. It is `None` for other cluster-scoped objects, which always match.
+    /// Returns true if the namespace selector matches. `namespace` is the Namespace that contains the request's object,
+    /// or the object itself if the request writes a Namespace. For other cluster-scoped objects, `namespace` is `None`
+    /// and the selector always matches.
     pub fn selects_namespace(&self, namespace: Option<&Value>) -> Result<bool, InvalidSelector> {
         let selector = self
             .namespaces

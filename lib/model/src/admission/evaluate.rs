@@ -80,8 +80,8 @@ impl<'a> Evaluator<'a> {
         Err(format!("expression '{text}' resulted in error: {message}"))
     }
 
-    /// Evaluates the variables that a program references. A variable's error is stored and only surfaces in an
-    /// expression that uses its value.
+    /// Evaluates the policy variables that a program references. If a variable fails to evaluate, the error is stored,
+    /// and is reported only if an expression uses that variable's value.
     fn bind_variables(&mut self, program: &'a Program) {
         let variables = self.variables;
         for variable in variables {

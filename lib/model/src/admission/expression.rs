@@ -100,7 +100,7 @@ impl Scope {
         Scope(owned.collect(), VariableTypes::default())
     }
 
-    /// Compiles policy variables and adds them to the scope. Each can reference the ones before it.
+    /// Compiles policy variables and adds them to the scope. Each variable can reference the variables that precede it.
     pub fn add(&mut self, variables: &[serde_json::Value]) -> Vec<Variable> {
         let mut compiled = Vec::new();
         for variable in variables {
@@ -138,8 +138,8 @@ impl Scope {
     }
 
     fn check_with(&self, text: &str, variables: &VariableTypes) -> Result<Program, String> {
-        // Declare only the variables whose names occur in the text: a policy can have thousands of variables and as
-        // many expressions.
+        // Declare only the variables whose names occur in the expression. A policy can have thousands of variables and
+        // thousands of expressions, so declaring every variable for every expression would take quadratic time.
         let identifiers = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
         let identifiers: BTreeSet<&str> = identifiers.collect();
         let referenced = identifiers

@@ -195,7 +195,7 @@ fn apply_configuration_is_merged_into_object() {
     let containers = result["spec"]["containers"].as_array().unwrap();
     assert_eq!(containers.len(), 2);
     assert!(containers.iter().any(|it| it["name"] == "side"));
-    // Replacing an atomic list would drop the entries of other writers.
+    // Replacing an atomic list is rejected, because it would drop the entries that other writers added.
     let list = "Object{spec: Object.spec{containers: [Object.spec.containers{name: 'main', command: ['a']}]}}";
     let error = applied(list).unwrap_err();
     assert!(error.contains("may not mutate atomic arrays"), "{error}");

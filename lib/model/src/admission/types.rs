@@ -1,5 +1,6 @@
-//! Type checking of ValidatingAdmissionPolicy expressions against the kinds that the policy matches. Kinds can change,
-//! so a policy with type errors is accepted and the errors are reported in its status.
+//! Type checking of ValidatingAdmissionPolicy expressions against the kinds that the policy matches. The schemas of
+//! those kinds can change later, so a policy with type errors is still accepted, and the errors are reported in its
+//! status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -116,8 +117,8 @@ fn insert(fields: &mut BTreeMap<String, Field>, name: &str, shape: Shape) {
     fields.insert(name.to_owned(), field);
 }
 
-/// Returns the fields of a built-in type. `ancestors` lists the enclosing types, to stop at recursive types such as CRD
-/// schemas.
+/// Returns the fields of a built-in type. `ancestors` lists the enclosing types, so that the traversal can stop at
+/// recursive types such as CRD schemas.
 fn fields(types: &Tree, index: usize, ancestors: &mut Vec<usize>) -> BTreeMap<String, Field> {
     ancestors.push(index);
     let mut all = BTreeMap::new();

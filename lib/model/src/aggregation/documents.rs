@@ -20,7 +20,8 @@ fn string_list(value: &Value, field: &str) -> Value {
     list(value, field).to_vec().into()
 }
 
-/// Returns a resource's `responseKind`. Group and version are empty if they are those of the resource itself.
+/// Returns a resource's `responseKind`. Its group and version are empty if they are the same as the resource's own
+/// group and version.
 fn response_kind(resource: &Value) -> Value {
     json!({
         "group": string(resource, "group"),
@@ -47,7 +48,8 @@ fn resources(resource_list: &Value) -> Vec<Value> {
         };
         let existing = resources.iter().position(|it| it["resource"] == name);
         let index = existing.unwrap_or_else(|| {
-            // The parent may be missing: metrics APIs list only subresources of resources that are served elsewhere.
+            // Add a placeholder if the parent resource is not listed. Metrics APIs list only subresources, because the
+            // parent resources are served by another API.
             resources.push(json!({
                 "resource": name,
                 "responseKind": {"group": "", "version": "", "kind": ""},
@@ -85,7 +87,8 @@ fn resources(resource_list: &Value) -> Vec<Value> {
     resources
 }
 
-/// Replaces the entry that has the same value in `field`, or appends the entry if there is none.
+/// Replaces the element of `entries` that has the same value in `field` as `entry`. If no element matches, appends
+/// `entry`.
 fn upsert(entries: &mut Value, field: &str, entry: Value) {
     let Some(entries) = entries.as_array_mut() else {
         return;

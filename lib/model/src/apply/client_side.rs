@@ -1,9 +1,10 @@
 //! Migration between client-side `kubectl apply` and `kubectl apply --server-side`, in both directions.
 //!
 //! Client-side apply stores its configuration in the `last-applied-configuration` annotation. A server-side apply by
-//! kubectl takes over, without conflicts, the fields that this configuration set and that have not changed since. It
-//! also updates the annotation, so that a later client-side apply knows which fields to remove. As in Kubernetes, both
-//! apply only to the field manager `kubectl`.
+//! kubectl takes ownership of the fields in that annotation without reporting conflicts, provided that their values
+//! have not changed since the client-side apply. The server-side apply also updates the annotation, so that a later
+//! client-side apply knows which fields to remove. As in Kubernetes, both behaviors are limited to the field manager
+//! `kubectl`.
 
 use serde_json::Value;
 
@@ -20,7 +21,8 @@ pub(super) const KUBECTL: &str = "kubectl";
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Returns the fields that client-side apply set and that still have those values.
+/// Returns the fields in the `last-applied-configuration` annotation whose live values are still the values that were
+/// applied.
 pub(super) fn last_applied(kind: &Kind, live: &Value) -> FieldSet {
     let text = meta::annotation(live, LAST_APPLIED).unwrap_or_default();
     let Ok(mut last) = serde_json::from_str::<Value>(text) else {

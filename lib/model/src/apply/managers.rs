@@ -8,8 +8,8 @@ use super::set::FieldSet;
 use crate::meta;
 use crate::status::abbreviated;
 
-/// Maximum number of `Update` managers per object, as in Kubernetes. Beyond it the oldest are merged into one, so that
-/// the list does not grow with every new client name.
+/// Maximum number of `Update` managers per object, as in Kubernetes. Above this limit, the oldest managers are merged
+/// into a single entry, so that `managedFields` does not grow with every new client name.
 pub const MAX_UPDATE_MANAGERS: usize = 10;
 
 /// The name under which the oldest update managers are merged.
@@ -136,7 +136,7 @@ impl Managers {
         self.0.retain(|_, ownership| !ownership.set.is_empty());
     }
 
-    /// Merges the oldest updaters until their number is within the limit.
+    /// Merges the oldest `Update` managers until at most [`MAX_UPDATE_MANAGERS`] remain.
     fn cap(&mut self) {
         let updaters = self
             .0
@@ -174,7 +174,8 @@ impl Managers {
         }
     }
 
-    /// Writes `metadata.managedFields`: appliers first, then by time, as Kubernetes orders them.
+    /// Writes `metadata.managedFields` in the order that Kubernetes uses: `Apply` entries before `Update` entries, and
+    /// each group sorted by time.
     pub fn write(mut self, object: &mut Value) {
         self.cap();
         let mut entries: Vec<(Manager, Ownership)> = self.0.into_iter().collect();

@@ -17,7 +17,8 @@ pub(super) struct FieldSet {
     pub children: BTreeMap<String, FieldSet>,
 }
 
-/// Maximum nesting depth parsed from `managedFields`. It exceeds the depth of any kind and keeps recursion safe.
+/// Maximum nesting depth that is parsed from `managedFields`. It is greater than the depth of any kind, and low enough
+/// that recursion cannot overflow the stack.
 const MAX_DEPTH: usize = 64;
 
 pub(super) fn field_element(name: &str) -> String {
@@ -49,7 +50,7 @@ impl FieldSet {
         !self.member && self.children.is_empty()
     }
 
-    /// Adds a child set, unless that is empty.
+    /// Adds a child set. An empty child set is not added.
     pub fn insert(&mut self, element: String, child: FieldSet) {
         if !child.is_empty() {
             self.children.insert(element, child);

@@ -12,7 +12,8 @@ use crate::patch::shape::{self, Fields, List, Shape};
 enum View<'a, 's> {
     /// An object, traversed field by field.
     Fields(&'a Map<String, Value>, Fields<'s>),
-    /// An associative list or a set, traversed item by item. The map gives the position of each path element.
+    /// An associative list or a set, traversed item by item. The map gives each item's position in the list, keyed by
+    /// the path element that identifies the item.
     Items(&'a [Value], BTreeMap<String, usize>, Option<List<'s>>),
     /// An atomic value, which is not traversed.
     Atomic,
@@ -66,7 +67,8 @@ fn item_element(item: &Value, list: List<'_>) -> Result<String, ListKeyError> {
     Ok(key_element(&keys))
 }
 
-/// Returns the path element that identifies an item. The list must already have passed [`view`].
+/// Returns the path element that identifies an item. [`view`] must already have accepted the list, which guarantees
+/// that the item has a key.
 fn element(item: &Value, list: Option<List<'_>>) -> String {
     match list {
         Some(list) => item_element(item, list).unwrap_or_default(),
@@ -266,8 +268,8 @@ pub(super) fn compare_fields(
 pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> Value {
     match view(applied, shape) {
         Ok(View::Fields(applied, fields)) => {
-            // Clone only the live fields that the configuration does not set. Cloning the others too would copy each
-            // value once per level of nesting.
+            // Clone only the live fields that the configuration does not set. The recursive merge copies the remaining
+            // fields; cloning them here too would copy each value once per level of nesting.
             let others = live.as_object().into_iter().flatten();
             let mut merged: Map<String, Value> = others
                 .filter(|(name, _)| !applied.contains_key(*name))
@@ -300,8 +302,9 @@ pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> 
             let is_foreign = |item: &&Value| !applied_positions.contains_key(&element(item, list));
             let mut merged = Vec::with_capacity(live.len() + applied.len());
             let mut live_cursor = 0;
-            // Use the order of the applied list. Items that only the live list has are placed as early as possible
-            // without moving ahead of an item that both lists have.
+            // Use the order of the applied list. An item that exists only in the live list is placed as early as
+            // possible. Unless the applied list reorders the items that both lists have, such an item stays behind
+            // those that preceded it in the live list.
             for (applied_index, position) in &order {
                 let until = shared
                     .peek()
@@ -330,7 +333,7 @@ pub(super) fn prune(
     shape: Option<Shape<'_>>,
 ) {
     let managed_child = |element: &str| managed.and_then(|set| set.children.get(element));
-    // The parts of the view that do not borrow the value, so that it can be mutated.
+    // The parts of the `View` that do not borrow `value`. They are extracted so that `value` can be mutated below.
     enum Layout<'a> {
         Fields(Fields<'a>),
         Items(BTreeMap<String, usize>, Option<List<'a>>),

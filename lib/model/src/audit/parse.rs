@@ -101,7 +101,7 @@ impl<'a> Fields<'a> {
         stages
     }
 
-    /// Reports every field that was not consumed as unknown.
+    /// Reports an unknown-field error for every field that was not consumed.
     fn finish(self) {
         let Fields { map, path, errors } = self;
         for field in map.into_iter().map(|(field, _)| field) {

@@ -133,8 +133,8 @@ impl Issuer {
     }
 }
 
-/// Returns the prefixed groups in a claim. A single string counts as a list of one, and a missing claim as an empty
-/// list.
+/// Returns the groups in a claim, each with `prefix` prepended. A claim that is a single string yields one group, and a
+/// missing claim yields no groups.
 fn groups(claim: Option<&Value>, prefix: &str) -> Result<Vec<String>, String> {
     let all = match claim {
         None => return Ok(Vec::new()),

@@ -9,8 +9,8 @@ use crate::quantity::Quantity;
 /// The default mode of files in projected volumes: 0644.
 const FILE_MODE: i64 = 420;
 
-/// Applies the defaults of a Pod. In addition to the template defaults, requests default to limits, host ports default
-/// to container ports with `hostNetwork`, and service links are enabled.
+/// Applies the defaults of a Pod. In addition to the pod template defaults, resource requests default to the limits,
+/// host ports default to the container ports if `hostNetwork` is set, and service links are enabled.
 pub fn pod(object: &mut Value) {
     let spec = child(object, "spec");
     default(spec, "enableServiceLinks", true);
@@ -92,7 +92,8 @@ pub fn spec(spec: &mut Map<String, Value>) {
     default_text(spec, "schedulerName", "default-scheduler");
     default(spec, "terminationGracePeriodSeconds", 30);
     default(spec, "securityContext", json!({}));
-    // `serviceAccount` is a deprecated alias of `serviceAccountName`. Both are always set.
+    // `serviceAccount` is a deprecated alias of `serviceAccountName`. If either field is set, set both to the same
+    // value.
     let account = match text(spec, "serviceAccountName") {
         "" => text(spec, "serviceAccount").to_owned(),
         name => name.to_owned(),

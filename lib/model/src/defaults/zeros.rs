@@ -1,10 +1,13 @@
 //! Normalizes zero values in fields for which empty and missing are equivalent, such as `readOnly: false` and `env:
 //! []`.
 //!
-//! Go clients cannot distinguish the two. When they write an object back, they omit such fields and add empty structs.
-//! This must not count as a change, or labelling a pod would fail and a Deployment would roll out. In other fields zero
-//! is meaningful (`replicas: 0`). `zeros.txt` lists the equivalent fields, one line per type; `!` marks those that Go
-//! serializes even when empty.
+//! For these fields, Go clients cannot distinguish a zero value from a missing field. When a Go client writes an object
+//! back, it omits such fields and adds empty structs. These differences must not count as changes. Otherwise, a Go
+//! client that adds a label to a pod would be rejected for changing the immutable spec, and a Go client that writes a
+//! Deployment back would start a rollout.
+//!
+//! In other fields, zero is meaningful (`replicas: 0`). `zeros.txt` lists the fields for which zero equals missing, one
+//! line per type; `!` marks the fields that Go serializes even when they are empty.
 
 use std::sync::OnceLock;
 
@@ -77,8 +80,8 @@ pub(crate) fn is_zero(field: &Field, value: &Value) -> bool {
     }
 }
 
-/// Removes meaningless zero values from `new`. If the field is also empty or missing in the stored object, the stored
-/// representation is kept.
+/// Removes zero values that are equivalent to a missing field from `new`. If the same field is zero or missing in the
+/// stored object, `new` gets the stored form of the field instead.
 pub fn normalize(kind: &Kind, new: &mut Value, stored: Option<&Value>) {
     if let (Schema::Type(index), Value::Object(map)) = (kind.schema(), new) {
         normalize_struct(index, map, stored);

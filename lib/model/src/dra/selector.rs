@@ -57,8 +57,8 @@ impl DeviceProperties {
         DeviceProperties(properties)
     }
 
-    /// Returns the attribute with the qualified name `domain/name`. Two attributes are equal if their types and values
-    /// are.
+    /// Returns the attribute with the qualified name `domain/name`. The returned JSON contains the attribute's type and
+    /// value, so two attributes compare equal only if both match.
     pub fn attribute(&self, name: &str) -> Option<&Json> {
         let (domain, name) = name.split_once('/')?;
         self.0["attributes"][domain].get(name)

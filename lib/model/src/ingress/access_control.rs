@@ -1,8 +1,10 @@
-//! Access-control annotations of other ingress controllers. The built-in gateway implements none of them, so serving an
-//! Ingress that has one would publish it unprotected.
+//! Detects the access-control annotations of other ingress controllers. The built-in gateway implements none of these
+//! annotations, so serving an Ingress that has such an annotation would expose its backends without the intended
+//! protection.
 
-/// An annotation configures an ingress controller if its prefix contains one of these. ingress-nginx and others allow a
-/// custom prefix, which usually keeps one of these words.
+/// Words that identify ingress controllers. An annotation is assumed to configure an ingress controller if its prefix
+/// contains one of these words. ingress-nginx and other controllers allow a custom prefix, but a custom prefix usually
+/// still contains one of them.
 const CONTROLLERS: [&str; 16] = [
     "ingress",
     "nginx",
@@ -57,7 +59,8 @@ const WORDS: [&str; 31] = [
     "cidrs",
 ];
 
-/// Substrings that mark an annotation's name as access control. They are compared with separators removed.
+/// Substrings that mark an annotation's name as access control. Separators are removed from the name before it is
+/// searched.
 const FRAGMENTS: [&str; 19] = [
     "allowlist",
     "whitelist",
@@ -91,11 +94,12 @@ const UNRELATED: [&str; 7] = [
     "contentsecuritypolicy",
 ];
 
-/// Returns true if an annotation restricts access to an Ingress when its intended controller serves it.
+/// Returns true if the annotation would restrict access to an Ingress under the controller that the annotation is meant
+/// for.
 pub fn is_access_control(name: &str, value: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let value = value.trim().to_ascii_lowercase();
-    // Traefik 1 has names without a slash.
+    // Traefik 1.x annotation names have no slash, so use the whole name as both prefix and key.
     let (prefix, key) = name.split_once('/').unwrap_or((&name, &name));
     if !CONTROLLERS.iter().any(|it| prefix.contains(it)) {
         return false;
@@ -108,7 +112,8 @@ pub fn is_access_control(name: &str, value: &str) -> bool {
         _ if matches!(value.as_str(), "" | "false" | "off" | "none") => false,
         _ if is_opaque => true,
         "scheme" => value == "internal",
-        // Traefik entry points restrict access unless one of them is public by convention (HTTP or HTTPS).
+        // Listing Traefik entry points restricts access, unless the list includes an entry point that is public by
+        // convention (HTTP or HTTPS).
         "routerentrypoints" => {
             !items().any(|it| ["web", "websecure", "http", "https"].contains(&it))
         }

@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::CONTROLLER;
 
-/// Annotation on the Namespace `kube-system` that records, as JSON, the classes that belonged to other controllers.
-/// Admission writes it in the transaction that changes or deletes the class.
+/// Annotation on the Namespace `kube-system` that records, as JSON, the IngressClasses that used to belong to
+/// controllers other than the built-in gateway. Admission control updates the annotation in the same transaction that
+/// changes or deletes the IngressClass.
 pub const FORMER_CLASSES_ANNOTATION: &str = "trireme.dev/former-ingress-classes";
 
 /// An existing IngressClass.

@@ -1,5 +1,5 @@
-//! CEL expressions in Telemetry resources. Istio accepts all of CEL; Trireme supports the subset that proxies can
-//! evaluate without an interpreter.
+//! CEL expressions in Telemetry resources. Istio accepts all of CEL; Trireme supports only the subset that its proxies
+//! can evaluate without a CEL interpreter.
 
 /// The attributes that a metric label can use, in addition to string literals and headers.
 const ATTRIBUTES: [&str; 15] = [
@@ -70,7 +70,8 @@ pub(crate) fn check_label(text: &str) -> Result<(), String> {
 )]
 pub struct UnsupportedFilter(String);
 
-/// Parses an access log filter into disjunctive normal form: it matches if all comparisons of any inner list match.
+/// Parses an access log filter into disjunctive normal form. The filter matches if, in at least one of the inner lists,
+/// all comparisons are true.
 pub fn log_filter(text: &str) -> Result<Vec<Vec<LogCondition>>, UnsupportedFilter> {
     let parse_one = |text: &str| {
         let text = text.trim();

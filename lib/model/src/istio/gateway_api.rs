@@ -16,7 +16,7 @@ pub const NAME_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 
 pub type GatewayClass = Object<ClassSpec, Value>;
 pub type Gateway = Object<GatewaySpec, Value>;
-/// An HTTPRoute, GRPCRoute or TLSRoute. The last two use a subset of the HTTPRoute structure.
+/// An HTTPRoute, GRPCRoute or TLSRoute. GRPCRoute and TLSRoute use a subset of the HTTPRoute structure.
 pub type Route = Object<RouteSpec, Value>;
 pub type ReferenceGrant = Object<GrantSpec, Value>;
 
@@ -77,7 +77,8 @@ message! {
         pub selector: Value,
     }
 
-    /// An address or a path match, or, with `name` set, a header or query parameter match.
+    /// A value with a type. It represents a Gateway address or a path match. With `name` set, it represents a header
+    /// match or a query parameter match.
     pub struct TypedValue {
         pub r#type: String,
         pub name: String,
@@ -190,7 +191,8 @@ pub enum Method {
 }
 
 impl Reference {
-    /// Returns the referenced namespace, which defaults to that of the referring object.
+    /// Returns the referenced namespace, or `default` if the reference has no namespace. Callers pass the namespace of
+    /// the referring object as `default`.
     pub fn namespace_or<'a>(&'a self, default: &'a str) -> &'a str {
         match self.namespace.as_str() {
             "" => default,

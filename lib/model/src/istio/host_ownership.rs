@@ -1,8 +1,9 @@
 //! Host ownership: the annotations that configure it, and the record of when an object claimed each of its hosts.
 //!
-//! Claims are ordered by store revision. A host that an object has had since its creation counts from the object's create
-//! revision. Admission records the exceptions in [`CLAIMS_ANNOTATION`]: hosts that an update added, and hosts that another
-//! object of the namespace had claimed earlier.
+//! An object, such as an Ingress or a VirtualService, claims a hostname by listing it. Claims are ordered by store
+//! revision. By default, the revision of a claim is the revision at which its object was created. Admission control
+//! records two exceptions in [`CLAIMS_ANNOTATION`]: hosts that a later update added, and hosts that another object in
+//! the same namespace had claimed earlier.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,26 +13,28 @@ use serde_json::Value;
 use crate::kinds::{self, INGRESS_CLASS_ANNOTATION, Kind};
 use crate::meta;
 
-/// The Namespace whose annotations hold the cluster's settings. It cannot be deleted, and neither `edit` nor `admin`
-/// may change a Namespace.
+/// The Namespace whose annotations hold cluster-wide settings, such as those for host ownership. The settings are
+/// protected because this Namespace cannot be deleted, and neither the `edit` role nor the `admin` role may change a
+/// Namespace.
 pub const SETTINGS_NAMESPACE: &str = "kube-system";
-/// Annotation on [`SETTINGS_NAMESPACE`] that selects the mode: [`ENFORCE`] or [`REPORT`]. Clusters created by an
-/// earlier release lack it and only report.
+/// Annotation on [`SETTINGS_NAMESPACE`] that selects the mode: [`ENFORCE`] or [`REPORT`]. A cluster that was created by
+/// an earlier release does not have this annotation, and runs in [`REPORT`] mode.
 pub const MODE_ANNOTATION: &str = "mesh.trireme.io/host-ownership";
 pub const ENFORCE: &str = "Enforce";
 pub const REPORT: &str = "Report";
-/// Annotation on [`SETTINGS_NAMESPACE`] with which an administrator assigns hosts, as `HOST=NAMESPACE,...`.
+/// Annotation on [`SETTINGS_NAMESPACE`] with which an administrator assigns hosts to namespaces, as
+/// `HOST=NAMESPACE,...`.
 pub const OWNERS_ANNOTATION: &str = "mesh.trireme.io/host-owners";
 /// Annotation on a Service or another object that owns hosts. Lists the namespaces that may also use the hosts, or `*`.
 pub const GRANT_ANNOTATION: &str = "mesh.trireme.io/share-hosts-with";
 /// Annotation that holds a JSON list of [`Record`]s. Only admission writes it.
 pub const CLAIMS_ANNOTATION: &str = "mesh.trireme.io/host-claims";
-/// Annotation that holds the object's create revision. It is never stored: the server sets it on the copy from which it
-/// generates proxy configuration.
+/// Annotation that holds the store revision at which the object was created. The annotation is never stored. The server
+/// sets it only on the in-memory copy of the object from which it generates proxy configuration.
 pub const CREATE_REVISION_ANNOTATION: &str = "mesh.trireme.io/create-revision";
 
-/// Maximum number of claims per object. A VirtualService has one for each pair of host and gateway, so their number
-/// needs its own limit.
+/// Maximum number of claims per object. A VirtualService has one claim for each pair of host and gateway, so the object
+/// size limit alone does not keep the number of claims small.
 pub const MAX_CLAIMS: usize = 4096;
 
 /// The kinds whose objects claim hosts.
@@ -65,8 +68,9 @@ pub struct Claim {
 pub struct Record {
     #[serde(flatten)]
     pub claim: Claim,
-    /// The store revision of the claim. `None` if the object's last write added the claim: the revision is then the
-    /// object's resourceVersion, which admission cannot know in advance. The next write fills it in.
+    /// The store revision of the claim, or `None` if the object's last write added the claim. In that case the revision
+    /// is the object's resourceVersion, which is not yet known during admission. The next write of the object fills in
+    /// the revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }
@@ -134,7 +138,8 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
             add(host, class, "")?;
         }
         for host in tls {
-            // Unlike a wildcard rule, a wildcard TLS host does not reserve its subdomains.
+            // Unlike a wildcard host in an Ingress rule, a wildcard TLS host does not reserve its subdomains, so its
+            // claim is limited to the TLS listener.
             add(
                 host,
                 class,
@@ -205,7 +210,7 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
 #[error("{0:?} is not HOST=NAMESPACE, such as shop.example.com=shop or *.example.com=web")]
 pub struct InvalidOwner(String);
 
-/// Parses the value of [`OWNERS_ANNOTATION`] into the namespaces of each host.
+/// Parses the value of [`OWNERS_ANNOTATION`] into a map from each host to the namespaces that it is assigned to.
 pub fn owners(annotation: &str) -> Result<BTreeMap<String, BTreeSet<String>>, InvalidOwner> {
     let is_label =
         |it: &str| !it.is_empty() && it.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');
@@ -224,7 +229,7 @@ pub fn owners(annotation: &str) -> Result<BTreeMap<String, BTreeSet<String>>, In
     Ok(owners)
 }
 
-/// Returns the items of an annotation that separates them by commas or white space.
+/// Splits an annotation value into items at commas and white space.
 pub fn list(annotation: &str) -> impl Iterator<Item = &str> {
     let items = annotation.split(|it: char| it == ',' || it.is_whitespace());
     items.filter(|it| !it.is_empty())

@@ -14,15 +14,18 @@
 //! | `consistentHash.minimumRingSize` | `consistentHash.ringHash.minimumRingSize` |
 //! | snake_case, such as `trigger_rules`, in Istio 1.4 kinds | `triggerRules` |
 //!
-//! Stored objects never contain deprecated fields. If both forms are present, a client has just patched the deprecated
-//! one onto a stored object (`kubectl apply` merges maps), so the deprecated one wins. The exception, as in Istio, is a
-//! fault's `percent`, where `percentage` wins: routes are lists that are replaced entirely, so both come from the same
-//! author.
+//! Stored objects never contain deprecated fields. If an object has both forms of a field, a client must have just
+//! patched the deprecated field onto a stored object (`kubectl apply` merges maps). The deprecated field then has the
+//! newer value, so it wins.
+//!
+//! The exception is a fault's `percent`: as in Istio, `percentage` wins. Faults are part of the route list, which a
+//! patch replaces entirely, so both fields come from the same manifest.
 
 use serde_json::{Map, Value, json};
 
 /// Converts the deprecated fields in an object of the given kind, such as `VirtualService`. Returns one warning per
-/// field. Everything else is left unchanged, even if invalid, for schema checking and validation to report.
+/// converted field. All other fields are left unchanged even if they are invalid, so that schema checking and
+/// validation can report them.
 pub fn normalize(kind: &str, object: &mut Value) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some(spec) = object.get_mut("spec") else {
@@ -46,8 +49,8 @@ pub fn normalize(kind: &str, object: &mut Value) -> Vec<String> {
     warnings
 }
 
-/// Converts protobuf's snake_case field names to camelCase. Only for kinds without map fields, in which every key is a
-/// field name.
+/// Converts protobuf's snake_case field names to camelCase. Use this only for kinds that have no map fields, because it
+/// treats every JSON key as a field name.
 fn camel_case(value: &mut Value, path: &str, warnings: &mut Vec<String>) {
     for (index, item) in value.as_array_mut().into_iter().flatten().enumerate() {
         camel_case(item, &format!("{path}[{index}]"), warnings);

@@ -20,10 +20,11 @@ pub const KEY: &str = "mesh";
 /// Supported `proxyMetadata` keys: HTTP/1.0 support and the lifetime of workload certificates.
 const HTTP10: &str = "ISTIO_META_HTTP10";
 const SECRET_TTL: &str = "SECRET_TTL";
-/// The valid range of certificate lifetimes. With a shorter lifetime, a busy proxy may fail to renew in time. The
-/// maximum is Istio's limit of 90 days.
+/// The valid range of workload certificate lifetimes. Below the minimum, a busy proxy may fail to renew its certificate
+/// in time. The maximum is Istio's limit of 90 days.
 const LIFETIMES_SECONDS: std::ops::RangeInclusive<u64> = 10..=90 * 24 * 3600;
-/// Options that are always enabled, so that setting them to true needs no warning.
+/// Options whose behavior is always enabled in Trireme. Setting one of them to true therefore causes no
+/// unsupported-field warning.
 const ALWAYS_ENABLED: [&str; 2] = [
     "enableTracing",
     "defaultConfig.holdApplicationUntilProxyStarts",
@@ -76,7 +77,7 @@ pub struct ProxyConfig {
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct Sampling {
-    /// The percentage of requests to trace, unless a Telemetry sets it.
+    /// The percentage of requests to trace, unless a Telemetry resource overrides it.
     pub sampling: Option<f64>,
 }
 
@@ -234,8 +235,9 @@ impl MeshConfig {
     }
 }
 
-/// Collects unsupported fields by probing the deserializer: a field that accepts both a boolean and a string must be
-/// one that it ignores. `wrap` builds a configuration that contains only the given value at `path`.
+/// Collects the unsupported fields by probing the deserializer. No supported field accepts both a boolean and a string,
+/// so a field for which both values deserialize must be a field that the deserializer ignores. `wrap` builds a
+/// configuration that contains only the given value at `path`.
 fn collect_unsupported(
     value: &Value,
     path: &str,

@@ -20,7 +20,7 @@ macro_rules! message {
     )*};
 }
 
-/// Declares enums whose names in JSON are Istio's upper-case ones; the first variant is the default.
+/// Declares enums whose variants are serialized with Istio's upper-case names. The first variant is the default.
 macro_rules! choice {
     ($($(#[$meta:meta])* pub enum $name:ident { $(#[$first_meta:meta])* $first:ident = $first_text:literal $(, $(#[$rest_meta:meta])* $rest:ident = $rest_text:literal)* $(,)? })*) => {$(
         $(#[$meta])*

@@ -45,7 +45,8 @@ message! {
     pub struct Status {
         pub conditions: Vec<Condition>,
         pub validation_messages: Vec<Value>,
-        /// Protobuf JSON encodes 64-bit integers as strings and Kubernetes as numbers. Either form is preserved.
+        /// Protobuf JSON encodes 64-bit integers as strings, whereas Kubernetes encodes them as numbers. This field
+        /// preserves either form.
         pub observed_generation: Value,
     }
 

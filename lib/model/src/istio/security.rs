@@ -158,7 +158,8 @@ message! {
     }
 }
 
-/// A policy that applies to workloads selected by labels, to those of target Gateways, or else to a whole namespace.
+/// A policy that can target workloads. It applies to the workloads that its label selector matches, or to the workloads
+/// of the Gateways that it references. With neither a selector nor a reference, it applies to the whole namespace.
 pub trait Targeted {
     /// Returns the selector's labels, or `None` if there are none.
     fn labels(&self) -> Option<&BTreeMap<String, String>>;

@@ -111,7 +111,8 @@ message! {
     }
 
     pub struct LocalityDistribute {
-        /// The source locality as `region/zone/subzone`. `*` matches one segment or the remainder.
+        /// The source locality as `region/zone/subzone`. `*` matches one segment, or all remaining segments if it comes
+        /// last.
         pub from: String,
         /// Percentages by destination locality, which sum to 100.
         pub to: BTreeMap<String, u32>,

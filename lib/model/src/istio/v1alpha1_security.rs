@@ -56,7 +56,8 @@ message! {
         pub jwks: String,
         pub jwt_headers: Vec<String>,
         pub jwt_params: Vec<String>,
-        /// A JWT is required for requests that match any of these rules, or for all requests if there are none.
+        /// A JWT is required for requests that match any of these rules. If the list is empty, a JWT is required for
+        /// all requests.
         pub trigger_rules: Vec<TriggerRule>,
     }
 

@@ -77,7 +77,8 @@ message! {
 
     pub struct HttpRouteDestination {
         pub destination: Destination,
-        /// The relative share of traffic. A single destination with weight zero receives all traffic.
+        /// The relative share of traffic. If the route has only one destination, that destination receives all traffic
+        /// even if its weight is zero.
         pub weight: i32,
         pub headers: Option<Headers>,
     }

@@ -66,7 +66,7 @@ struct Common {
     versions: Vec<Version>,
     /// The index of the storage version.
     stored: usize,
-    /// The conversion webhook, if conversion changes more than `apiVersion`.
+    /// The conversion webhook, or `None` if converting between versions only changes `apiVersion`.
     webhook: Option<Value>,
     terminating: bool,
     single_revision: bool,
@@ -140,7 +140,7 @@ impl Custom {
         self.current().subresources
     }
 
-    /// Returns true if the CRD is being deleted, which deletes its objects first.
+    /// Returns true if the CRD is being deleted. Its custom resources are deleted before the CRD itself.
     pub fn is_terminating(&self) -> bool {
         self.common.terminating
     }
@@ -196,7 +196,7 @@ impl Rules for Custom {
         false
     }
 
-    /// A custom resource has no status until a controller writes one.
+    /// A custom resource has no status until a controller writes the status.
     fn initial_status(&self, _object: &Value) -> Option<Value> {
         None
     }

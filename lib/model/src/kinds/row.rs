@@ -26,7 +26,8 @@ pub struct Type {
     pub group: &'static str,
     pub version: &'static str,
     pub kind: &'static str,
-    /// The type's name in OpenAPI. Empty for connect options, which are not a body.
+    /// The type's name in OpenAPI. Empty for connect options (such as `PodExecOptions`), which are sent as query
+    /// parameters and not as a body.
     pub definition: &'static str,
 }
 
@@ -90,7 +91,7 @@ pub struct Row {
     pub verbs: &'static [&'static str],
     pub subresources: &'static [Subresource],
     pub storage: &'static str,
-    /// The storage version, if it is not this one.
+    /// The row of the kind's storage version, or `None` if this row is the storage version.
     pub stored: Option<&'static Row>,
     pub package: &'static str,
     pub rules: &'static dyn Rules,

@@ -36,7 +36,7 @@ pub trait Rules: Send + Sync {
     /// Fills in the defaults. Must be idempotent.
     fn default(&self, _object: &mut Value) {}
 
-    // Strategy: the fields that the server sets.
+    // Strategy methods, which control the fields that the server sets.
 
     /// Returns true if spec changes increment `metadata.generation`.
     fn tracks_generation(&self) -> bool {
@@ -176,7 +176,7 @@ pub trait Rules: Send + Sync {
         ]
     }
 
-    /// Returns the conditions of the table row, from which kubectl recognizes a completed pod.
+    /// Returns the conditions of an object's table row. kubectl uses them to recognize a completed pod.
     fn row_conditions(&self, _object: &Value) -> Option<Value> {
         None
     }

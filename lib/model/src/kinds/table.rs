@@ -23,7 +23,7 @@ pub enum KindsError {
     },
 }
 
-/// An immutable snapshot of the served kinds. A request that holds it sees the same table throughout.
+/// An immutable snapshot of the served kinds. A request that holds a snapshot sees the same kinds from start to finish.
 pub struct Kinds {
     all: Vec<Kind>,
     /// Indexes into `all` by plural resource name, across groups and versions.
@@ -102,8 +102,8 @@ impl Kinds {
         }
     }
 
-    /// Returns the table of the built-in kinds and those of each CRD that does not conflict with an earlier one, and
-    /// the errors of the skipped CRDs.
+    /// Builds a table from the built-in kinds and the kinds of the given CRDs, skipping each CRD whose names are
+    /// already taken. Returns the table and the errors of the skipped CRDs.
     pub fn serving<'a>(
         definitions: impl IntoIterator<Item = &'a ParsedCrd>,
     ) -> (Kinds, Vec<KindsError>) {
@@ -152,8 +152,8 @@ impl Kinds {
         }
     }
 
-    /// Returns every kind in each of its versions, in discovery order: core first, and the versions of a group together
-    /// with the preferred one first.
+    /// Returns every kind in each of its versions, in discovery order. The core group comes first. The versions of a
+    /// group are adjacent, starting with the preferred version.
     pub fn all(&self) -> &[Kind] {
         &self.all
     }
@@ -211,7 +211,7 @@ impl Kinds {
         let is_representative = |kind: &Kind| {
             let stored = kind.stored();
             let (group, plural) = (stored.group(), stored.plural());
-            // A CRD's storage version may not be served. Use the preferred version in that case.
+            // A CRD's storage version might not be served. In that case, use the preferred version.
             let served_storage_version = self.find(group, stored.version(), plural);
             served_storage_version.or_else(|| self.find(group, "", plural)) == Some(kind)
         };

@@ -30,7 +30,7 @@ pub fn definitions() -> Map<String, Value> {
             "io.k8s.apimachinery.pkg.util.intstr.IntOrString",
             json!({"type": "string", "format": "int-or-string"}),
         ),
-        // These JSON Schema types are unions, so no type is declared.
+        // These JSON Schema types are unions of several JSON types, so their definitions declare no `type`.
         (SCHEMA_VALUE, json!({})),
         (SCHEMA_OR_ARRAY, json!({})),
         (SCHEMA_OR_BOOL, json!({})),
@@ -64,7 +64,7 @@ pub fn definitions() -> Map<String, Value> {
     definitions
 }
 
-/// Gives fields that have no upstream description the description of their type.
+/// If a field has no upstream description, copies the description of the field's type.
 fn inherit_type_descriptions(definitions: &mut Map<String, Value>) {
     let types: Map<String, Value> = definitions
         .iter()
@@ -82,7 +82,8 @@ fn inherit_type_descriptions(definitions: &mut Map<String, Value>) {
     }
 }
 
-/// Copies descriptions from the v1 type to an older version that Kubernetes does not describe.
+/// Copies the descriptions of the v1 type (`current`) to the schema of an older API version, for which Kubernetes
+/// provides no descriptions.
 fn inherit_descriptions(mut schema: Value, current: &Value) -> Value {
     schema["description"] = current["description"].clone();
     for (name, property) in schema["properties"].as_object_mut().into_iter().flatten() {
@@ -194,7 +195,8 @@ fn schema_of(field: &Field) -> Value {
     }
 }
 
-/// Removes the type from v2 fields that also accept a legacy syntax, which old clients would otherwise reject.
+/// Removes `type` from the OpenAPI v2 definition of each field that also accepts a legacy syntax. Old clients validate
+/// against these definitions and would otherwise reject the legacy syntax.
 pub fn untype_legacy_fields(definitions: &mut Map<String, Value>) {
     for api_type in &tree().types {
         for field in api_type.fields.iter().filter(|field| field.loose) {

@@ -142,7 +142,8 @@ fn parameter(parameter: &Map<String, Value>) -> Vec<u8> {
         put_bytes(&mut out, 1, &body);
         return out;
     }
-    // Query parameters have one more field before `type` than path parameters, which shifts the field numbers.
+    // In gnostic's schema, the message for query parameters has one more field before `type` than the message for path
+    // parameters, so the later field numbers differ by one.
     let (variant, kind, unique) = if location == "query" {
         (3, 6, 20)
     } else {

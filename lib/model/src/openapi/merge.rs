@@ -47,7 +47,7 @@ pub fn v2_protobuf_with(kinds: &Kinds, others: &[Value]) -> Arc<[u8]> {
     if others.is_empty() {
         return local;
     }
-    // Protobuf decoders merge concatenated messages.
+    // Appending the second document is enough, because protobuf decoders merge concatenated messages.
     let others = gnostic::document(&info(), others.iter().map(without_built_in));
     [&local[..], &others].concat().into()
 }

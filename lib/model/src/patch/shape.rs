@@ -1,5 +1,5 @@
-//! Merge semantics of each kind's fields: which lists are keyed and which values are atomic. They are derived from the
-//! schema, and differ between server-side apply and strategic merge patch.
+//! Merge semantics of each kind's fields: which lists are keyed and which values are atomic. The semantics are derived
+//! from the schema, and differ between server-side apply and strategic merge patch.
 
 use serde_json::Value;
 
@@ -70,7 +70,8 @@ impl<'a> List<'a> {
 pub(crate) enum Patch {
     /// The list is replaced.
     Replace,
-    /// Items are merged by this merge key, and have these fields.
+    /// Items are matched by merge key and merged. The variant holds the name of the merge key and the fields of an
+    /// item.
     ByKey(&'static str, Fields<'static>),
     /// A list of scalars, to which missing values are added.
     Add,
@@ -153,7 +154,8 @@ fn default_key(name: &str) -> Option<&'static str> {
     (name == "protocol").then_some("TCP")
 }
 
-/// Returns the fields of a value or of a list's items for strategic merge patch, which also merges into atomic structs.
+/// Returns the fields that a strategic merge patch uses for the named value, or for its items if the value is a list.
+/// Unlike server-side apply, strategic merge patch also merges into atomic structs.
 pub(crate) fn patched_fields(fields: Fields<'_>, name: &str) -> Fields<'static> {
     let fields_of = |shape| match shape {
         tree::Shape::Struct(index) => Fields::BuiltIn(index),

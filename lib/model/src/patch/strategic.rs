@@ -17,8 +17,8 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ELEMENT_ORDER: &str = "$setElementOrder/";
 
-/// Maximum total bytes of merge keys that a patch may read from existing lists. This allows three passes over the
-/// largest object with room to spare. A list is read more often only if the patch repeats a merge key.
+/// Maximum total bytes of merge keys that a patch may read from existing lists. The limit allows three passes over the
+/// largest object, with room to spare. A list is read more than three times only if the patch repeats a merge key.
 const MAX_INDEXED_BYTES: usize = 6 * 1024 * 1024;
 
 /// Counts the bytes of keys read from existing lists.
@@ -72,7 +72,8 @@ pub(super) fn merge_map(
         if let Some(list) = name.strip_prefix(DELETE_FROM) {
             delete_primitives(&mut original, list, value, budget)?;
         } else if let Some(list) = name.strip_prefix(ELEMENT_ORDER) {
-            // Only validate here. The list is merged under its own name, and ordering is applied last.
+            // Only validate the `$setElementOrder` directive here. The list itself is merged when the loop reaches its
+            // field, and the order is applied after all fields are merged.
             check_order(patch, list, value, fields)?;
         } else if name != DIRECTIVE && name != RETAIN_KEYS {
             merge_field(&mut original, name, value, fields, budget)?;
@@ -173,7 +174,8 @@ fn merge_items(
             None => additions.push(item),
             Some(Value::String(directive)) if directive == "merge" => additions.push(item),
             Some(Value::String(directive)) if directive == "replace" => {
-                // The patch's other items replace the whole list, even if some share a key.
+                // With a `replace` directive, the other items of the patch replace the whole list, even if some of them
+                // have the same merge key.
                 replaces_list = true;
                 if item.len() > 1 {
                     additions.push(item);
@@ -333,8 +335,8 @@ fn orders<'a>(
 }
 
 impl Order<'_> {
-    /// Sorts the merged items. An item that the patch does not mention stays ahead of the mentioned items that it
-    /// preceded. New items are placed as early as possible.
+    /// Sorts the merged items. If an item is not mentioned in the patch, it stays ahead of every mentioned item that it
+    /// preceded in the original list. New items are placed as early as possible.
     fn sort(&self, items: Vec<Value>) -> Vec<Value> {
         let mut sorted = Vec::with_capacity(items.len());
         let (mut mentioned, mut others) = (Vec::new(), Vec::new());
@@ -364,7 +366,8 @@ fn unknown_directive(directive: &Value) -> Status {
     Status::bad_request(format!("unknown patch type found: {directive}"))
 }
 
-/// Returns a patch value without directives and nulls, for insertion where no value existed.
+/// Returns a copy of a patch value without its directives and nulls. Used when the original object has no value to
+/// merge with.
 fn strip_directives(value: &Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(strip_map_directives(map)),

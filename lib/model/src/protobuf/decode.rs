@@ -76,7 +76,8 @@ fn decode_field(
     match field.container {
         Container::One => {
             let value = single(field.shape, raw, depth).map_err(with_field_name)?;
-            // The protobuf encoding includes every non-pointer Go field, even zero values that JSON omits.
+            // The protobuf encoding includes every non-pointer Go field, even if it has the zero value. Drop the zero
+            // values that the JSON encoding would omit.
             let omitted =
                 value.is_null() || zero_kind == Zero::Omitted && zeros::is_zero(field, &value);
             if !omitted {
@@ -192,7 +193,7 @@ fn single(shape: Shape, raw: Raw<'_>, depth: usize) -> Result<Value, String> {
     })
 }
 
-/// Decodes a union message, which holds either the struct or its alternative.
+/// Decodes a union message, which holds either the struct at `index` or a value of the `alternative` type.
 fn decode_union(
     index: usize,
     alternative: Alternative,

@@ -6,7 +6,7 @@ pub enum Raw<'a> {
     Varint(u64),
     Fixed64(u64),
     Bytes(&'a [u8]),
-    /// No API type has a fixed32 field, so these are only skipped.
+    /// A fixed32 value. No API type has a fixed32 field, so the value is skipped and not stored.
     Fixed32,
 }
 

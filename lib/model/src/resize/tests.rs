@@ -26,7 +26,7 @@ fn pod() -> Value {
     pod
 }
 
-/// Applies a resize request, and returns the pod as it would be stored with the validation errors.
+/// Applies a resize request. Returns the pod as it would be stored, and the validation errors.
 fn resized(change: impl FnOnce(&mut Value)) -> (Value, Vec<String>) {
     let old = pod();
     let mut new = old.clone();

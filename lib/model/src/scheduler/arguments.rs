@@ -159,7 +159,7 @@ fn fit(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Errors)
     }
 }
 
-/// Parses a list of resources and their weights, which must not exceed `max`.
+/// Parses a list of resources with their weights. A weight must not exceed `max`.
 fn resources(list: &Value, path: &str, max: i64, errors: &mut Errors) -> Vec<(Resource, i64)> {
     let mut resources = Vec::new();
     for (index, resource) in items(list).iter().enumerate() {

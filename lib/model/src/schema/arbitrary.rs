@@ -8,7 +8,8 @@ use crate::kinds::{Kind, Kinds};
 use crate::{patch, protobuf};
 
 const SEEDS: u64 = 12;
-/// Maximum number of fields per object. CRD schemas are recursive, so generation would not otherwise terminate.
+/// Maximum number of fields per object. CRD schemas are recursive, so the generator would not terminate without a
+/// limit.
 const MAX_FIELDS: u32 = 300;
 
 struct Generator {
@@ -66,7 +67,7 @@ impl Generator {
                 map.extend(self.message(inner));
                 continue;
             }
-            // Fields newer than the upstream protobuf definitions have no field number.
+            // Skip fields that are newer than the upstream protobuf definitions, because they have no field number.
             if field.number == 0 || self.remaining_fields == 0 || self.next_below(3) == 0 {
                 continue;
             }

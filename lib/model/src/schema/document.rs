@@ -11,10 +11,11 @@ use trireme_yaml::Checked;
 use crate::complexity::MAX_DEPTH;
 use crate::status::{Status, abbreviated};
 
-/// Maximum number of duplicate keys that are reported, as in Kubernetes. Each report holds a copy of its path.
+/// Maximum number of duplicate keys that are reported, as in Kubernetes. The limit bounds memory use, because each
+/// report holds a copy of the key's path.
 const MAX_DUPLICATES: usize = 100;
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark, as text editors may save it.
+/// Decodes UTF-8 text, or UTF-16 text that starts with a byte order mark. Some text editors save files as UTF-16.
 fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
     let units = |pair: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes[2..]
@@ -231,8 +232,8 @@ impl<'de> Visitor<'de> for Node<'_> {
     }
 }
 
-/// Deserializes a map key. YAML numbers and booleans are converted to strings. If a map is given, a key that it already
-/// contains is an error.
+/// Deserializes a map key. YAML numbers and booleans are converted to strings. If the struct holds a map, a key that is
+/// already in that map is an error.
 struct Key<'a>(Option<&'a Map<String, Value>>);
 
 impl<'de> DeserializeSeed<'de> for Key<'_> {

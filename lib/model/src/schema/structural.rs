@@ -255,8 +255,8 @@ impl Structural {
         }
     }
 
-    /// Applies defaults to missing fields and to nulls in non-nullable fields. Stops after [`MAX_DEFAULTED_BYTES`],
-    /// when the object is too large to be stored.
+    /// Applies defaults to missing fields and to nulls in non-nullable fields. Stops once it has added
+    /// [`MAX_DEFAULTED_BYTES`], because the object is then too large to be stored anyway.
     pub fn apply_defaults(&self, value: &mut Value) {
         self.apply_defaults_bounded(value, &mut 0);
     }

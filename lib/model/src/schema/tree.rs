@@ -52,7 +52,7 @@ pub enum Shape {
     Or(usize, Alternative),
 }
 
-/// The type that JSON may use instead of a struct. Protobuf wraps both variants in one message.
+/// The type that a union field may have in JSON instead of its struct. Protobuf wraps both variants in one message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Alternative {
     Bool,
@@ -113,8 +113,8 @@ pub struct Field {
     pub required: bool,
     /// Name of the field's `oneof` group, of which at most one field may be set. Empty if there is none.
     pub one_of: &'static str,
-    /// True if OpenAPI v2 omits the field's type, because a legacy syntax has a different type and old clients validate
-    /// against v2.
+    /// True if the OpenAPI v2 document omits the field's type. The field also accepts a legacy syntax of a different
+    /// JSON type, which old clients would reject when they validate against the v2 document.
     pub loose: bool,
     /// The field's description. Empty if it comes from k8s-openapi.
     pub description: &'static str,

@@ -120,7 +120,8 @@ impl Walk {
         root: bool,
     ) -> Result<(), String> {
         let mut dropped: Vec<String> = Vec::new();
-        // These types carry `apiVersion` and `kind` even when nested, as in an Eviction or a StatefulSet.
+        // These types have `apiVersion` and `kind` even when nested: DeleteOptions in an Eviction, and
+        // PersistentVolumeClaim in a StatefulSet.
         let name = &tree().types[index].name;
         let has_type_meta =
             root || name.ends_with(".DeleteOptions") || name.ends_with(".PersistentVolumeClaim");

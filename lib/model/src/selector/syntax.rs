@@ -45,8 +45,8 @@ fn is_blank(c: char) -> bool {
     matches!(c, ' ' | '\t' | '\r' | '\n')
 }
 
-/// Maximum selector length. It is far above real use, and bounds the number of requirements that one request can make
-/// the server build.
+/// Maximum selector length. The limit is far longer than any real selector, and bounds the number of requirements that
+/// the server builds for one request.
 const SELECTOR_MAX_BYTES: usize = 16 * 1024;
 
 /// Checks the length of a label or field selector.

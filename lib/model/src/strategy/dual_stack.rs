@@ -142,8 +142,8 @@ pub fn init_ip_families(
     Ok(true)
 }
 
-/// Returns true if the update changes no IP family field. The Service then keeps its families, even if the cluster has
-/// gained another one.
+/// Returns true if the update changes none of the IP family fields. The Service then keeps its IP families, even if a
+/// second IP family has since been added to the cluster.
 fn is_unchanged(spec: &Value, before: &Value) -> bool {
     let fields = [
         "type",
@@ -262,7 +262,7 @@ mod tests {
         let old = json!({"spec": dual(PREFER)});
         assert_eq!(init_ip_families(&mut new, Some(&old), BOTH), Ok(true));
         assert_eq!(new["spec"], single);
-        // Shortening a list does not by itself downgrade the Service to single-stack.
+        // Shortening `clusterIPs` or `ipFamilies` does not by itself downgrade the Service to single-stack.
         for field in ["clusterIPs", "ipFamilies"] {
             let mut shortened = dual(PREFER);
             shortened[field] = json!([shortened[field][0]]);

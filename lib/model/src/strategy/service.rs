@@ -72,7 +72,7 @@ fn keep_cluster_ips(spec: &mut Map<String, Value>, old: &Value) {
     }
 }
 
-/// Keeps the stored node port of each remaining port if the update omits it.
+/// For each port that remains in the Service, keeps the stored `nodePort` if the update omits that field.
 fn keep_node_ports(spec: &mut Map<String, Value>, old: &Value) {
     let stored = old
         .get("ports")
@@ -87,7 +87,7 @@ fn keep_node_ports(spec: &mut Map<String, Value>, old: &Value) {
             .to_owned();
         (port.get("port").and_then(Value::as_i64), protocol)
     };
-    // Collect in reverse so that the first of duplicate ports wins.
+    // Collect in reverse order, so that the map keeps the first entry if a port is listed twice.
     let stored: BTreeMap<_, _> = stored.iter().rev().map(|it| (identity(it), it)).collect();
     for port in spec
         .get_mut("ports")

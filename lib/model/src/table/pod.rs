@@ -147,7 +147,8 @@ pub fn summarize(pod: &Value) -> PodSummary {
                 ready += 1;
             }
         }
-        // Some containers completed while others still run, or failed.
+        // The status is `Completed` because one container has completed, but other containers may still be running or
+        // may have failed.
         if status == "Completed" {
             if running && condition_is_true(pod, "Ready") {
                 status = "Running".to_string();

@@ -97,7 +97,7 @@ fn sources(spec: &Value, path: &str, errors: &mut Errors) {
         "" => "must match dataSourceRef",
         _ => "may not be specified when dataSourceRef.namespace is specified",
     };
-    // Kubernetes reports an empty value here.
+    // Kubernetes reports an empty object as the invalid value of this error.
     errors.push(FieldError::invalid(path, json!({}), detail));
 }
 

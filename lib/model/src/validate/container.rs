@@ -40,7 +40,8 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
             if list == "containers" {
                 host_port_conflicts(container, &path, &mut host_ports, errors);
             } else {
-                // These containers do not run concurrently, so check each one separately.
+                // Init containers and ephemeral containers are treated as not running concurrently, so check each of
+                // them separately for host port conflicts.
                 host_port_conflicts(container, &path, &mut BTreeSet::new(), errors);
             }
             resize_policy(container, &path, text(spec, "restartPolicy"), errors);

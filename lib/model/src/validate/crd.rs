@@ -1,7 +1,8 @@
 //! CustomResourceDefinition validation.
 //!
-//! Kubernetes validates a part that is identical in all versions only once, and reports it under a v1beta1 field path:
-//! `spec.validation` stands for the schema of every version.
+//! If a part of a CRD version, such as the schema, is identical in all versions, Kubernetes validates that part only
+//! once and reports errors under its v1beta1 field path. For example, `spec.validation` stands for the schema of every
+//! version.
 
 mod defaults;
 mod parts;

@@ -11,17 +11,17 @@ pub type FieldFormats = &'static [(&'static str, FieldFormat)];
 
 #[derive(Clone, Copy)]
 pub enum FieldFormat {
-    /// An optional string, validated by this function unless it is empty.
+    /// An optional string. Unless it is empty, it is validated by the given function.
     Name(fn(&str) -> Vec<String>),
-    /// A string that is validated by this function even if it is empty.
+    /// A string that is validated by the given function even if the string is empty.
     Filled(fn(&str) -> Vec<String>),
     OneOf(&'static [&'static str]),
-    /// An object in which this string field is required.
+    /// An object that must have a non-empty string field with the given name.
     With(&'static str),
     NotNegative,
     /// A list without duplicate items.
     Set,
-    /// A list whose items are unique in this field.
+    /// A list in which no two items have the same value for the given field.
     Keyed(&'static str),
     /// A value that is validated by a custom function.
     By(fn(&Value, &str, &mut Errors)),

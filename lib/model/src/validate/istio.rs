@@ -1,8 +1,8 @@
 //! Validation of Istio kinds, with the same messages as Istio and a field path for each error.
 //!
 //! The constraints in the type table ([`rules`]) are checked first: enums, durations, and required and mutually
-//! exclusive fields. If they hold, the object is decoded and the kind-specific checks collect errors and warnings in
-//! one pass. Based on `pkg/config/validation` of Istio 1.2x.
+//! exclusive fields. If the object satisfies these constraints, it is decoded and the kind-specific checks collect
+//! errors and warnings in one pass. Based on `pkg/config/validation` of Istio 1.2x.
 
 pub(crate) mod authorization_policy;
 pub(crate) mod destination_rule;
@@ -75,10 +75,11 @@ impl Report {
     }
 }
 
-/// Validates an object of the type with this OpenAPI name: first against the type table's constraints, then with
-/// `check` on the decoded object.
+/// Validates an object whose type has the OpenAPI name `definition`: first against the constraints in the type table,
+/// then by calling `check` on the decoded object.
 ///
-/// Decoding should not fail once the constraints hold. If it does, the failure is reported as an error.
+/// An object that satisfies the constraints should always decode. If decoding fails anyway, the failure is reported as
+/// a validation error.
 pub(crate) fn read<S: Default + DeserializeOwned>(
     definition: &str,
     object: &Value,

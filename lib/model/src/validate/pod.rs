@@ -355,8 +355,9 @@ fn readiness_gates(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates a pod spec update. Allowed changes are container images, added tolerations, removed scheduling gates, a
-/// shorter deadline, and narrower node constraints while the pod is gated.
+/// Validates a pod spec update. An update may change container images, add tolerations, remove scheduling gates and
+/// shorten `activeDeadlineSeconds`. While the pod has scheduling gates, an update may also narrow its node selector and
+/// node affinity.
 pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     let (new, old) = (&new["spec"], &old["spec"]);
     if new == old {
@@ -440,7 +441,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// Checks that an update of a gated pod only narrows its node selector and node affinity.
+/// Checks that an update of a pod with scheduling gates only narrows the pod's node selector and node affinity.
 fn check_only_narrowed(new: &Value, old: &Value, errors: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let mut labels = old["nodeSelector"].as_object().into_iter().flatten();

@@ -162,8 +162,8 @@ fn addresses(spec: &Value, errors: &mut Errors) {
 /// Validates `clusterIPs`, `ipFamilies` and `ipFamilyPolicy`, independently of the cluster's configuration.
 pub fn ip_families(spec: &Value, errors: &mut Errors) {
     const LIST: &str = "spec.clusterIPs";
-    /// Maximum number of addresses that are checked. More than two is already an error, and each further error contains
-    /// a copy of the whole list.
+    /// Maximum number of cluster IPs that are checked. A list of more than two is invalid anyway, and checking every
+    /// entry would be expensive, because each error contains a copy of the whole list.
     const MAX_CHECKED: usize = 8;
     let all = items(&spec["clusterIPs"]);
     let list_error = |detail: &str| FieldError::invalid(LIST, spec["clusterIPs"].clone(), detail);

@@ -113,7 +113,8 @@ fn source(volume: &Value, path: &str, errors: &mut Errors) {
             }
         }
         "image" => {
-            // The reference is required only in a pod. A template may leave it to be set when the pod is created.
+            // The image `reference` is required only in a pod. A pod template may omit it, so that it can be set when
+            // the pod is created.
             if path.starts_with("spec.volumes") {
                 required(source, &path, "reference", errors);
             }
@@ -231,7 +232,7 @@ fn key_paths(list: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates the path of a file in a volume, which must be relative and must not escape it.
+/// Validates the path of a file in a volume. The path must be relative and must not lead out of the volume.
 fn file_path(item: &Value, path: &str, errors: &mut Errors) {
     required(item, path, "path", errors);
     let input = text(item, "path");

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{Errors, metadata, not_negative, pod, text};
 use crate::status::FieldError;
 
-/// Returns the empty workload object, whose fields no field manager owns.
+/// Returns the empty workload object: the structure that exists before any write and that no field manager owns.
 pub(crate) fn empty_object() -> Value {
     json!({
         "metadata": {},
@@ -44,8 +44,8 @@ pub fn template(spec: &Value, errors: &mut Errors) {
     template_for(spec, is_selected, errors);
 }
 
-/// Validates the pod template of a long-running workload. The selector must match it, and its restart policy must be
-/// `Always`.
+/// Validates the pod template of a long-running workload. The selector must match the template's labels, and the
+/// template's restart policy must be `Always`.
 pub fn template_for(spec: &Value, is_selected: impl Fn(&Value) -> bool, errors: &mut Errors) {
     if !spec["template"].is_null() {
         check_template_labels(spec, is_selected, errors);

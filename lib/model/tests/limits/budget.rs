@@ -8,7 +8,8 @@ use std::time::Duration;
 use trireme_model::schema;
 
 thread_local! {
-    /// Bytes that the thread has allocated and not freed since the measurement began, and their maximum.
+    /// The number of bytes that the thread has allocated and not freed since the measurement began, and the peak of
+    /// that number.
     static MEMORY: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
 }
 
@@ -58,8 +59,8 @@ pub fn cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (result, now() - start)
 }
 
-/// The CPU time of parsing 1.5 MiB of ordinary JSON, and at least 50 ms. Caps are multiples of it, so that they scale
-/// with a slow machine or an unoptimized build.
+/// The CPU time that it takes to parse 1.5 MiB of ordinary JSON, or 50 ms if that is longer. CPU time limits are
+/// multiples of this unit, so that they are higher on a slow machine or in an unoptimized build.
 static UNIT: LazyLock<Duration> = LazyLock::new(|| {
     let json = format!(
         "[{}1]",

@@ -93,7 +93,7 @@ fn check(schema: Value, spec: Value, old: Option<Value>) -> Vec<FieldError> {
 fn cel_evaluation_is_metered() {
     let strings = |rule: &str| json!({"type": "array", "items": {"type": "string"}, "x-kubernetes-validations": [{"rule": rule}]});
     let cubic = "self.all(a, self.all(b, self.all(c, true)))";
-    // The Kubernetes cost model counts only a pattern's length, not the cost of compiling it.
+    // The Kubernetes cost model counts only the length of a regular expression, not the cost of compiling it.
     let compiling = "self.all(pattern, !'a'.matches(pattern))";
     for (rule, item) in [(cubic, "a"), (compiling, "(b{100}){100}")] {
         assert_eq!(check(strings(rule), list(10, |_| json!(item)), None), []);

@@ -40,7 +40,7 @@ fn json_patch_cannot_nest_without_limit() {
         400,
         "limit of 127 levels",
     );
-    // Each round moves the document below 100 new levels.
+    // Each round of three operations nests the existing content 100 levels deeper.
     let round = [
         json!({"op": "add", "path": "/b", "value": nested(100, json!(1))}),
         json!({"op": "move", "from": "/a", "path": format!("/b{}", "/a".repeat(100))}),

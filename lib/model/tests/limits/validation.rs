@@ -145,7 +145,8 @@ fn validation_takes_linear_time_in_the_length_of_every_list() {
         }
         for path in lists {
             count += 1;
-            // Linear cost grows 16-fold and quadratic cost 256-fold. Five slow runs are required, to rule out noise.
+            // The long list has 16 times as many items as the short list, so a linear cost grows 16-fold and a
+            // quadratic cost 256-fold. To rule out noise, a field is reported only if five runs in a row are slow.
             let is_slow = |_| {
                 cost(kind, &path, LONG) > cost(kind, &path, SHORT) * 48 + Duration::from_millis(10)
             };

@@ -1,11 +1,12 @@
 //! Minimal replacement for `base2histogram`: the subset that openraft uses.
 //!
 //! openraft records its batch sizes in these histograms. On first use, the original crate fills lookup tables for
-//! sixteen bucket widths, 26 MB in every server, although only one table is used. This version computes the bucket
-//! instead. Like that table, it has four buckets per power of two, so percentiles are accurate to within 25 %.
+//! sixteen bucket widths, which take 26 MB in every server, although openraft uses only one of the tables. This version
+//! computes a value's bucket instead of looking it up. Like the table that openraft uses, it has four buckets per power
+//! of two, so percentiles are accurate to within 25 %.
 //!
 //! Time windows, other bucket widths and ASCII charts are omitted. Only openraft's `runtime-stats` feature needs them,
-//! and it is disabled.
+//! and that feature is disabled.
 
 #![forbid(unsafe_code)]
 
@@ -18,7 +19,7 @@ const DETAIL: u64 = 1 << DETAIL_BITS;
 /// Number of buckets: four per power of two, and one for each of the smallest values.
 const BUCKETS: usize = ((u64::BITS - DETAIL_BITS + 1) as usize) << DETAIL_BITS;
 
-/// Counts of values by bucket. `T` is unused; in the original it is the metadata of a time window.
+/// Counts of values by bucket. `T` is unused; in the original crate, it is the type of a time window's metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: Vec<u64>,
@@ -159,7 +160,7 @@ impl<T> AsciiChart<T> {
 
     /// Adds a histogram to the chart.
     #[must_use]
-    // The name must match the original crate's.
+    // The method must have the same name as in the original crate.
     #[allow(clippy::should_implement_trait)]
     pub fn add(mut self, name: &str, histogram: Histogram<T>) -> Self {
         self.series.push((name.to_owned(), histogram));

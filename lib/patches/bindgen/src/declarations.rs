@@ -64,8 +64,8 @@ impl<'a> Parser<'a> {
         Ok(output)
     }
 
-    /// Translates a function: `extern MACRO type name(parameters);`. The macro is for Windows DLL linkage; some
-    /// declarations have neither it nor `extern`.
+    /// Translates a function: `extern MACRO type name(parameters);`. The macro is for Windows DLL linkage. Some
+    /// declarations omit both the macro and `extern`.
     fn function(&mut self) -> ParseResult<String> {
         self.consume_if("extern");
         if self
@@ -198,7 +198,8 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// A type in Rust syntax, and whether it is `const` in C. Rust only expresses that for pointees.
+/// A type in Rust syntax, and whether it is `const` in C. Rust expresses constness only for the target of a pointer
+/// (`*const T`).
 struct RustType {
     name: String,
     constant: bool,

@@ -1,11 +1,12 @@
 //! Minimal replacement for `bindgen`: the subset that librocksdb-sys uses to generate bindings for RocksDB's C header.
 //!
-//! The original parses arbitrary C with libclang, which must be installed, and pulls in thirty crates that nothing else
-//! needs. This header has only four kinds of declaration: opaque structs, anonymous enums, functions and function
-//! pointer parameters. For the installed header, the output declares the same items as the original's.
+//! The original crate parses arbitrary C with libclang, which must be installed, and pulls in thirty crates that
+//! nothing else needs. RocksDB's header has only four kinds of declaration: opaque structs, anonymous enums, functions
+//! and function pointer parameters. For the installed version of the header, this crate generates the same items as the
+//! original crate.
 //!
-//! Anything else is rejected with its line number, because a wrong guess would cause undefined behaviour. Structs with
-//! fields, macros and other headers are not supported.
+//! Any other declaration is rejected with its line number, because an incorrect binding would cause undefined
+//! behaviour. Structs with fields, macros and other headers are not supported.
 
 #![forbid(unsafe_code)]
 

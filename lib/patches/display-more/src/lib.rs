@@ -1,8 +1,9 @@
 //! Minimal replacement for `display-more`: the `Display` adapters for options, results, slices and sets that openraft
 //! uses.
 //!
-//! The original also formats times, and pulls in the whole time zone database for that. The output here is identical to
-//! the original's. Times and custom braces, separators and ellipses are not supported.
+//! The original crate also formats timestamps, for which it pulls in the whole time zone database. The adapters in this
+//! crate produce the same output as the original ones. Timestamps are not supported, and neither are custom braces,
+//! separators or ellipses.
 
 #![forbid(unsafe_code)]
 

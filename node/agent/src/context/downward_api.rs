@@ -13,7 +13,7 @@ pub(crate) struct DownwardValues {
     pub second_host_ip: Option<String>,
     pub pod_ip: String,
     pub second_pod_ip: Option<String>,
-    /// The node's allocatable amounts, which are the defaults for unset limits.
+    /// The node's allocatable resources. The downward API reports these values for a container that sets no limit.
     pub node_cpu_milli: i128,
     pub node_memory_bytes: i128,
     pub node_storage_bytes: i128,

@@ -16,7 +16,7 @@ pub(crate) enum PodMessage {
     Deleted,
     /// A ConfigMap or Secret that the pod references changed.
     ReferenceChanged,
-    /// The mesh label of the pod's namespace, or the pod's enrollment state in the node proxy, changed.
+    /// Either the mesh label of the pod's namespace changed, or the pod's enrollment state in the node proxy changed.
     MeshChanged,
     /// The result of an asynchronous action.
     Report(Box<Report>),
@@ -29,7 +29,8 @@ pub(crate) enum PodMessage {
 }
 
 impl PodMessage {
-    /// Wraps a report in a box, to keep the many slots of every worker's channel small.
+    /// Creates a `Report` message. The report is boxed to keep `PodMessage` small, because the channel of every worker
+    /// reserves space for many messages.
     pub fn report(report: Report) -> PodMessage {
         PodMessage::Report(Box::new(report))
     }

@@ -48,7 +48,8 @@ pub(crate) struct Reference {
     pub name: String,
 }
 
-/// Cached state of an object: `None` until the initial list completes, `Some(None)` if the object does not exist.
+/// The cached state of an object: `None` until the initial list completes, and `Some(None)` if the object does not
+/// exist.
 type CachedObject = Option<Option<Arc<Value>>>;
 
 struct Entry {

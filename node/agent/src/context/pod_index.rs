@@ -56,7 +56,7 @@ impl PodIndex {
             .collect()
     }
 
-    /// Returns the pod with this name. If there are several, prefers one that is not terminating.
+    /// Returns the pod with this name. If several pods have the name, prefers a pod that is not terminating.
     pub fn find(&self, namespace: &str, name: &str) -> Option<PodSnapshot> {
         let mut found: Option<PodSnapshot> = None;
         for handle in self.all() {

@@ -12,7 +12,7 @@ use trireme_model::kinds;
 const DEFAULT_TTL_SECONDS: i64 = 3600;
 /// A token is renewed after this percentage of its lifetime, as in the kubelet.
 const RENEW_PERCENT: i64 = 80;
-/// A token is renewed at this age at the latest, regardless of its lifetime.
+/// The maximum age of a token before it is renewed, regardless of the token's lifetime.
 const MAX_TOKEN_AGE_SECONDS: i64 = 24 * 3600;
 
 /// Pod UID, volume name and path.
@@ -45,7 +45,8 @@ impl Tokens {
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    /// Returns a token, renewing it if it is due. If renewal fails, returns the cached token until it expires.
+    /// Returns a token, renewing it first if renewal is due. If renewal fails, returns the cached token as long as that
+    /// token has not expired.
     pub async fn get(
         &self,
         pod: &Pod,

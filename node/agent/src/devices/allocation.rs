@@ -15,7 +15,7 @@ pub(crate) struct ContainerEdits {
     pub environment: BTreeMap<String, String>,
     pub mounts: Vec<Mount>,
     pub nodes: Vec<Device>,
-    /// CDI device names, which `cdi` resolves at each start.
+    /// The names of CDI devices. The `cdi` module resolves them at each container start.
     pub named: Vec<String>,
     /// OCI hooks. Only CDI devices supply hooks and supplementary groups.
     pub hooks: Vec<Hook>,
@@ -66,7 +66,8 @@ impl ContainerEdits {
         }
     }
 
-    /// Merges the edits of another plugin for the same container. On a conflicting name or path, the first wins.
+    /// Merges the edits that another device plugin returned for the same container. If both contain the same name or
+    /// path, the existing edit is kept.
     pub fn merge(&mut self, other: &ContainerEdits) {
         for (own, others) in [
             (&mut self.environment, &other.environment),

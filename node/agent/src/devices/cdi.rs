@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use trireme_container::{Device, Hook, Mount, MountSource, Propagation};
 use trireme_model::schema;
 
-/// CDI spec directories, for drivers and for packages. The first directory that defines a device wins.
+/// The CDI spec directories: `/var/run/cdi` for specs that device drivers generate, and `/etc/cdi` for specs that
+/// distribution packages install. If both define a device, the first directory takes precedence.
 pub(crate) const DIRECTORIES: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
-/// Size limit of a spec file. The largest ones, for GPUs, have tens of kilobytes.
+/// Size limit of a CDI spec file. The largest spec files, which describe GPUs, are tens of kilobytes in size.
 const FILE_MAX_BYTES: u64 = 4 << 20;
 
 /// The supported `containerEdits` fields. Any other field prevents the container from starting.

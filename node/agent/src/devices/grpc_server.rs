@@ -1,8 +1,9 @@
 //! Minimal single-method gRPC server for device plugin registration.
 //!
-//! Go plugins send the socket path as `:authority`. That is not a valid authority, so hyper rejects the request as RFC
-//! 9113 requires, while the kubelet accepts it. With one method on one socket, the request headers are irrelevant. This
-//! server skips them without decoding and implements the small remainder of HTTP/2.
+//! Plugins written in Go send the socket path as `:authority`. A path is not a valid authority, so hyper rejects the
+//! request, as RFC 9113 requires, whereas the kubelet accepts it. The registration socket serves only one method, so
+//! the request headers are not needed. This server skips them without decoding them, and implements only the few other
+//! parts of HTTP/2 that a call requires.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -332,7 +333,7 @@ mod tests {
     fn long_strings_use_multibyte_length() {
         let mut out = Vec::new();
         put_string(&mut out, &"x".repeat(1337));
-        // 1337 - 127 = 1210 = 9 * 128 + 58.
+        // The length is 1337. The first byte holds 127, and the remainder, 1210 = 9 * 128 + 58, follows in two bytes.
         assert_eq!(out[..3], [127, 58 | 0x80, 9]);
         assert_eq!(out.len(), 3 + 1337);
     }

@@ -35,9 +35,11 @@ use trireme_node_lifecycle::devices::{
 };
 use trireme_node_lifecycle::{ContainerClass, containers};
 
-/// How long a pod that had devices before a reboot waits for their plugin, whose own pod is also starting.
+/// After a reboot, how long a pod that had devices waits for the device plugin to register again. The wait is needed
+/// because the plugin's own pod is starting at the same time.
 const PLUGIN_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Limit on the number of device plugin resources. Each adds an entry to the node status.
+/// Limit on the number of resource names that device plugins can register. Each resource adds an entry to the node
+/// status.
 const MAX_RESOURCES: usize = 256;
 
 /// The device plugin state, with the handles needed to report device changes to pods and to the node status.
@@ -145,7 +147,8 @@ impl Devices {
         let mut reusable_by_resource: BTreeMap<String, DeviceIds> = BTreeMap::new();
         for found in containers(pod) {
             for (resource, count) in devices::requested(&found.container) {
-                // Extended resources that an administrator advertises are only counted, not allocated.
+                // An extended resource that an administrator added to the node status has no device plugin. Such a
+                // resource is only counted, and no devices are allocated for it.
                 let is_managed = self.state().ledger.manages(&resource);
                 if !is_managed {
                     continue;
@@ -189,7 +192,8 @@ impl Devices {
             }
             false => Vec::new(),
         };
-        // Other pods may have taken devices in the meantime, so choose from those that are free now.
+        // Other pods may have taken devices while the plugin was asked for its preferred allocation, so choose from the
+        // devices that are free now.
         let devices = self
             .state()
             .ledger
@@ -218,7 +222,7 @@ impl Devices {
                 }
             }
         };
-        // After a timeout, the allocation that follows fails with the ledger's error.
+        // Ignore a timeout here. The caller's allocation then fails, and the device ledger reports the cause.
         let _ = tokio::time::timeout(PLUGIN_REGISTRATION_TIMEOUT, registered).await;
     }
 
@@ -277,7 +281,8 @@ impl Devices {
         self.state().ledger.has_resource(resource)
     }
 
-    /// Returns the capacity and allocatable device count of each resource. Both are zero for expired resources.
+    /// Returns the capacity and allocatable device count of each resource. Both are zero for an expired resource, whose
+    /// plugin did not register again in time.
     pub fn device_counts(&self, now: Timestamp) -> DeviceCounts {
         let state = self.state();
         let expired = state.ledger.expired(now);
@@ -323,7 +328,7 @@ impl Devices {
         Ok(number)
     }
 
-    /// Stores a plugin's device list. Returns false if a newer plugin has replaced it.
+    /// Stores a plugin's device list. Returns false if a newer registration has replaced the plugin.
     fn update_devices(&self, resource: &str, number: u64, devices: BTreeMap<String, bool>) -> bool {
         let mut state = self.state();
         if !state.is_newest(resource, number) {
@@ -375,6 +380,7 @@ impl State {
 pub(crate) struct DeviceCounts {
     /// Capacity and allocatable count by resource name.
     pub all: BTreeMap<String, (usize, usize)>,
-    /// Expired resources, which are reported one last time with zero capacity.
+    /// The expired resources, whose plugins did not register again in time. They are reported one last time, with zero
+    /// capacity.
     pub expired: Vec<String>,
 }

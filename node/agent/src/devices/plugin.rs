@@ -48,7 +48,7 @@ pub(super) struct Plugin {
     timeouts: Timeouts,
 }
 
-/// Formats a gRPC status as Go clients, including the kubelet, do.
+/// Formats a gRPC status in the same way as Go clients such as the kubelet.
 fn format_status(status: &Status) -> String {
     let code = match status.code() {
         Code::Cancelled => "Canceled".to_owned(),
@@ -128,8 +128,8 @@ impl Plugin {
         Ok(DeviceStream(stream.await?))
     }
 
-    /// Calls `GetPreferredAllocation` to learn which of the `free` devices the plugin prefers to add to the `reusable`
-    /// ones. The result is advisory.
+    /// Calls `GetPreferredAllocation` to ask which of the `free` devices the plugin would choose in addition to the
+    /// `reusable` devices, which the container gets in any case. The result is advisory.
     pub async fn preferred_allocation(
         &self,
         reusable: &DeviceIds,

@@ -25,7 +25,8 @@ const DIRECTORY: &str = "device-plugins";
 const SOCKET: &str = "kubelet.sock";
 /// The supported device plugin API version.
 const VERSION: &str = "v1beta1";
-/// Limit on concurrent connections. Each plugin makes one call, but some stay connected.
+/// Limit on concurrent connections. Each plugin makes only one call, but some plugins keep their connection open
+/// afterwards.
 const MAX_CONNECTIONS: usize = 256;
 /// Delay after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -49,7 +50,8 @@ fn listen(path: &Path) -> io::Result<(File, UnixListener)> {
     builder.recursive(true).mode(0o750).create(path)?;
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
-        // Plugins watch their sockets and register again when they are removed.
+        // Remove the existing sockets. Each plugin watches its own socket and registers again when the socket is
+        // removed.
         if entry.file_type()?.is_socket() {
             std::fs::remove_file(entry.path())?;
         }
@@ -170,7 +172,7 @@ fn validate_registration(version: &str, resource: &str, endpoint: &str) -> Resul
     }
 }
 
-/// Applies a plugin's device lists until it disconnects or is replaced.
+/// Applies each device list that a plugin sends, until the plugin disconnects or a newer registration replaces it.
 async fn watch_devices(manager: &DeviceManager, resource: &str, plugin: &Plugin, number: u64) {
     let reason = match plugin.list_and_watch().await {
         Ok(mut stream) => loop {

@@ -41,7 +41,7 @@ enum Behavior {
     Hangs,
 }
 
-/// A fake plugin with devices a to d. It prefers the last available one.
+/// A fake device plugin with the devices `a` to `d`. Its preferred allocation is the last available device.
 #[derive(Clone)]
 struct FakePlugin {
     behavior: Behavior,

@@ -47,8 +47,8 @@ impl PodDirectory {
         self.root.join("volumes")
     }
 
-    /// Returns the directory of PVC records. It is separate from `volumes`, which is deleted with its contents, because
-    /// the data on a PVC must outlive the pod.
+    /// Returns the directory that records where the volumes of the pod's PVCs are. It is separate from the `volumes`
+    /// directory because `volumes` is deleted recursively with the pod, and the data on a PVC must outlive the pod.
     pub fn claims(&self) -> PathBuf {
         self.root.join("claims")
     }
@@ -100,7 +100,8 @@ impl PodDirectory {
             .join("termination-log")
     }
 
-    /// Removes the logs of older attempts. Only the previous attempt is kept, for `logs --previous`.
+    /// Removes the logs of a container's older attempts. Besides the log of the current attempt, only the log of the
+    /// previous attempt is kept, for `kubectl logs --previous`.
     pub fn prune(&self, container: &str, attempt: u32) {
         let Some(old) = attempt.checked_sub(2) else {
             return;
@@ -168,7 +169,8 @@ pub(crate) fn pod_uids(data: &Path) -> io::Result<Vec<String>> {
     Ok(found)
 }
 
-/// Replaces a JSON file atomically. A file that a power failure leaves empty is treated as missing.
+/// Replaces a JSON file atomically. A power failure can still leave the file empty, and readers treat an empty file as
+/// missing.
 pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;

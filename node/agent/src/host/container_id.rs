@@ -2,7 +2,8 @@
 
 /// Returns the runtime ID of a container attempt. IDs are never reused on a node.
 pub(crate) fn container_id(uid: &str, container: &str, attempt: u32) -> String {
-    // At most 36 + 63 + 10 + 2 bytes, within the runtime's limit of 120.
+    // The ID has at most 36 (UID) + 63 (container name) + 10 (attempt) + 2 (separators) bytes, which is within the
+    // runtime's limit of 120.
     format!("{uid}_{container}_{attempt}")
 }
 

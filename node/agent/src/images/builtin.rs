@@ -15,7 +15,8 @@ const PROXY_BINARY: &str = "trireme-proxy";
 const PILOT_AGENT_ALIAS: &str = "pilot-agent";
 /// Tools for inspecting a proxy's certificates. Each is included if the host has it.
 const TOOLS: [&str; 5] = ["sh", "cat", "grep", "ls", "openssl"];
-/// Symlinks from the conventional certificate paths to the paths where an injected proxy writes them.
+/// Symlinks from the conventional certificate paths to the paths where an injected sidecar proxy writes its
+/// certificates.
 const CERTIFICATES: [(&str, &str); 2] = [
     ("/etc/certs/cert-chain.pem", "/dev/shm/cert-chain.pem"),
     ("/etc/certs/root-cert.pem", "/dev/shm/root-cert.pem"),
@@ -33,9 +34,10 @@ pub(crate) fn proxy_binary(executable: &Path) -> PathBuf {
         .unwrap_or_else(|| SELF_EXE.into())
 }
 
-/// Builds the image `trireme.local/proxy` from the `trireme-proxy` binary next to `executable`, or else from this
-/// executable, plus the shared libraries that it needs from the host. Either way the first argument is `proxy`, as in a
-/// pod's `args`: `proxy sidecar`, `proxy router`.
+/// Builds the image `trireme.local/proxy`. The image contains the `trireme-proxy` binary from the directory of
+/// `executable` or, if that binary is missing, this executable. It also contains the host's shared libraries that the
+/// binary needs. With either binary, the first argument in a pod's `args` is `proxy`: `proxy sidecar` or `proxy
+/// router`.
 ///
 /// # Errors
 /// Fails if the binary or one of its libraries cannot be read.

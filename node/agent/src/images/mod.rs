@@ -12,7 +12,8 @@ use tokio::sync::Semaphore;
 use trireme_image::{Image, ImageStore, PullProgress, PullSecrets};
 use trireme_node_lifecycle::ImageOutcome;
 
-/// Limit on concurrent pulls: enough to saturate a link, but few enough that none starves.
+/// Limit on concurrent image pulls. It is high enough to saturate a network link, and low enough that every pull gets a
+/// useful share of the bandwidth.
 const MAX_PARALLEL_PULLS: usize = 4;
 /// A pull that takes longer than this is considered hung.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -200,7 +201,7 @@ impl Images {
     }
 }
 
-/// Returns the pod's image pull secrets and the names of those that are missing or unreadable.
+/// Returns the pod's image pull secrets, and the names of the Secrets that are missing or unreadable.
 pub(crate) async fn pull_secrets(
     pod: &Pod,
     references: &ObjectCache,

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use trireme_client::Error;
 use trireme_model::kinds;
 
-/// How long a decision is cached, matching the kubelet's TTL for denials. This keeps frequent scrapes cheap for the API
-/// server.
+/// How long an authorization decision is cached. The value matches the kubelet's TTL for denials. Caching prevents
+/// frequent metrics scrapes from putting load on the API server.
 const CACHE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of cached decisions. While the cache is full, an uncached token is reviewed on every request.
 const MAX_CACHE_ENTRIES: usize = 256;
@@ -33,8 +33,8 @@ pub(crate) struct TokenAuthorizer {
     cache: Mutex<BTreeMap<(String, &'static str), (Instant, Decision)>>,
 }
 
-/// Returns the subresources of `nodes` that authorize a path. Access to any one suffices. Empty means that no token can
-/// access the path.
+/// Returns the subresources of `nodes` that grant access to a URL path. Permission for any one of these subresources is
+/// sufficient. An empty list means that no token can access the path.
 fn required_subresources(path: &str) -> &'static [&'static str] {
     match path.trim_start_matches('/').split('/').next() {
         Some("metrics") => &["metrics"],

@@ -268,7 +268,8 @@ async fn read(
         return Ok(());
     };
     loop {
-        // Check the state before reading, so that everything written before the exit is read.
+        // Check whether the container is running before reading the log. If the container has exited, the read that
+        // follows then includes all of its output.
         let running = is_running(&handle.snapshot.borrow_and_update(), container, attempt);
         if let Some(lines) = &mut current
             && !drain(lines, &mut formatter, sender).await?

@@ -78,8 +78,8 @@ fn seconds(cpu_ns: u64) -> f64 {
     cpu_ns as f64 / 1e9
 }
 
-/// Renders `/metrics`: the agent's own metrics plus container usage. The usage is kept for compatibility with the first
-/// release, which exposes it only at this path.
+/// Renders `/metrics`: the agent's own metrics and the resource usage of containers. Container usage is included for
+/// compatibility with the first Trireme release, which serves it only at this path.
 pub(crate) fn agent(usage: &UsageSnapshot) -> String {
     let mut page = Page::new(usage.at);
     let containers = usage
@@ -161,7 +161,7 @@ pub(crate) fn resource(usage: &UsageSnapshot) -> String {
     page.text
 }
 
-/// One cgroup with cAdvisor's labels.
+/// A cgroup, described by the values of cAdvisor's metric labels.
 struct Row<'a> {
     container: &'a str,
     id: &'a str,

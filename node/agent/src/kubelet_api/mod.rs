@@ -35,14 +35,15 @@ use trireme_model::typed::Written;
 use trireme_network::PodNetwork;
 use trireme_stream::Sessions;
 
-/// Limit on concurrent connections. API servers use one for each log, exec and port-forward stream.
+/// Limit on concurrent connections. API servers open a separate connection for each log, exec and port-forward stream.
 const MAX_CONNECTIONS: usize = 1024;
 /// Timeout for the TLS handshake and for reading the request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Client certificate groups with full access. `USERS` lists the API servers' user names, which also have it.
+/// The groups in a client certificate that grant full access. The API server user names in `USERS` also grant full
+/// access.
 const GROUPS: &[&str] = &["system:masters"];
 const USERS: &[&str] = &[
     "system:kube-apiserver",
@@ -60,7 +61,7 @@ pub(crate) fn status_error(code: StatusCode, reason: &str, message: String) -> R
     response
 }
 
-/// Builds the server's TLS configuration, which requests a client certificate from the cluster CA.
+/// Builds the server's TLS configuration. The server asks clients for a certificate that is signed by the cluster CA.
 pub(crate) fn tls(config: &AgentConfig) -> Result<Arc<rustls::ServerConfig>, AgentError> {
     let failed = |operation: &str, error: &dyn std::fmt::Display| {
         AgentError::Tls(format!("{operation}: {error}"))

@@ -104,7 +104,7 @@ impl ExecBackend for Exec {
                 .take()
                 .map(|stream| Box::into_pin(stream) as _),
             resize: resize(handle.terminal.take()),
-            // Dropping the handle with this future kills the process.
+            // This future owns the process handle, so dropping the future kills the process.
             exit: Box::pin(async move {
                 let status = handle.wait().await.map_err(failed)?;
                 Ok(status.exit_code)
@@ -213,14 +213,15 @@ impl PortForwardBackend for Forward {
     type Stream = TcpStream;
 
     async fn connect(&self, port: u16) -> Result<TcpStream, BackendError> {
-        // Fall back to `::1` for servers that listen only there. If both fail, report the IPv4 error.
+        // Fall back to `::1` for servers that listen only on the IPv6 loopback address. If both attempts fail, report
+        // the IPv4 error.
         let connect = move || {
             std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)).or_else(|first| {
                 std::net::TcpStream::connect((Ipv6Addr::LOCALHOST, port)).map_err(|_| first)
             })
         };
         let netns = self.netns.clone();
-        // A socket stays in the network namespace where it was created, even after the thread leaves it.
+        // A socket stays in the network namespace where it was created, even after the thread has left that namespace.
         let connected = tokio::task::spawn_blocking(move || match netns {
             Some(netns) => trireme_network::run_in(&netns, connect),
             None => Ok(connect()),

@@ -81,7 +81,7 @@ impl Usage {
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    /// Returns the CPU usage in nanocores since the previous sample, or since `started` for the first one.
+    /// Returns the CPU usage in nanocores since the previous sample, or since `started` if there is no previous sample.
     fn rate(&self, id: &str, cpu_ns: u64, started: Timestamp, now: Timestamp) -> u64 {
         let mut samples = self.samples();
         let last = samples.entry(id.to_owned()).or_insert(Sample {

@@ -8,7 +8,8 @@ use trireme_network::{AnnotationError, Interception};
 const PROXY_CONTAINER: &str = "istio-proxy";
 /// Annotation that the sidecar injector sets.
 const STATUS_ANNOTATION: &str = "sidecar.istio.io/status";
-/// The proxy's role argument in a gateway. Gateways are not intercepted, because clients connect to them directly.
+/// The argument that starts the proxy in the gateway role. The traffic of gateway pods is not intercepted, because
+/// clients connect to a gateway's proxy directly.
 const GATEWAY_ROLE: &str = "router";
 
 /// Returns true if the pod has an injected sidecar that intercepts its connections.

@@ -1,4 +1,4 @@
-//! Keeps rules that allow pod traffic in the host's firewall.
+//! Maintains the host firewall rules that allow pod traffic.
 
 use crate::network::NodeNetwork;
 use std::sync::Arc;
@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trireme_network::{NetworkError, firewall};
 
-/// Resync interval. Docker and firewalld rewrite their rules when they start.
+/// Interval for reapplying the firewall rules, which can be lost because Docker and firewalld rewrite the host's rules
+/// when they start.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
@@ -46,7 +47,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         }
         tokio::select! {
             () = tokio::time::sleep(RESYNC_INTERVAL) => {}
-            // `network` owns the sender, so it outlives this wait.
+            // `changed` cannot fail, because `network` owns the sender.
             _ = ipv6_cidrs.changed() => {}
             () = shutdown.cancelled() => return,
         }

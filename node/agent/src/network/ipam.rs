@@ -33,7 +33,7 @@ impl NodeNetwork {
     pub async fn pod_cidr(&self) -> Option<Cidr> {
         let (mut range, mut ipv6) = (self.ipv4_pod_cidr.subscribe(), self.ipv6.subscribe());
         while !self.has_pod_cidrs() {
-            // `self` owns the senders, so they outlive this wait.
+            // `changed` cannot fail, because `self` owns both senders.
             tokio::select! {
                 _ = range.changed() => {}
                 _ = ipv6.changed() => {}
@@ -110,7 +110,8 @@ pub(crate) async fn watch_pod_cidrs(
     loop {
         let current = node.borrow_and_update().clone();
         if let Some(current) = &current {
-            // Apply IPv6 first, so that pods waiting for the IPv4 CIDR get both addresses.
+            // Apply the IPv6 CIDR first, so that a pod that is waiting for the IPv4 CIDR gets an address in both IP
+            // families.
             ipv6::update_from_node(&network, current).await;
         }
         let text = current.and_then(|node| ipv4_pod_cidr(&node));

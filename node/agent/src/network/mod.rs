@@ -33,11 +33,12 @@ pub(crate) struct NodeNetwork {
     /// The nodes that may announce load balancer addresses.
     candidates: watch::Sender<Candidates>,
     pub policies: Policies,
-    /// The IPv4 pool. In a dual-stack cluster, a pod's offset in it also determines its IPv6 address.
+    /// The pool of IPv4 pod addresses. In a dual-stack cluster, the offset of a pod's IPv4 address within the pool also
+    /// determines the pod's IPv6 address.
     pool: Mutex<Option<AddressPool>>,
     /// Used only in IPv6-only clusters.
     ipv6_pool: Mutex<Option<AddressPool<Ipv6Addr>>>,
-    /// The node's IPv4 pod CIDR, also known while the API server is unreachable.
+    /// The node's IPv4 pod CIDR. It is checkpointed, so it is known even while the API server is unreachable.
     ipv4_pod_cidr: watch::Sender<Option<Cidr>>,
     /// The IPv6 CIDRs, if the cluster has IPv6.
     ipv6: watch::Sender<Option<Ipv6Cidrs>>,
@@ -70,7 +71,7 @@ impl NodeNetwork {
         }
     }
 
-    /// Sets or clears a component's error that keeps the node from being ready.
+    /// Sets or clears the error of a network component. The node is not ready while any component has an error.
     pub fn set_network_problem(&self, component: &'static str, problem: Option<String>) {
         let mut problems = lock(&self.problems);
         let before = problems.clone();

@@ -12,7 +12,7 @@ use trireme_network::{Addresses, NodeRoutes, PeerRoute};
 
 /// Debounce delay. Nodes change rarely, and the delay batches the initial list of nodes into one sync.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
-/// Interval for resyncing unchanged routes, since another process may remove one.
+/// Interval for resyncing the routes even if no node has changed, because another process may have removed a route.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed sync.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,7 +36,7 @@ fn peer(object: &Value) -> Option<PeerRoute> {
     })
 }
 
-/// Watches the nodes and maintains a route to each one's pods until `shutdown`.
+/// Watches the nodes and maintains a route to each node's pod CIDR, until `shutdown`.
 pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     let own_cidr = tokio::select! {
         cidr = network.pod_cidr() => cidr,

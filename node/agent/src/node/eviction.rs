@@ -21,12 +21,12 @@ use crate::pod::running_containers::running;
 use crate::volumes;
 use trireme_container::Runtime;
 
-/// After a disk usage scan, the next one waits at least this many times the scan's duration.
+/// The delay after a disk usage scan is at least this multiple of the scan's duration.
 const SCAN_BACKOFF_FACTOR: u32 = 20;
 /// Maximum wait for an evicted pod to stop before another pod is evicted.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Handles that the eviction loop uses to measure pods and to reclaim resources.
+/// The subsystems that the eviction loop needs in order to measure pods and reclaim resources.
 pub(crate) struct EvictionManager {
     pub context: Arc<NodeContext>,
     pub pods: Arc<PodIndex>,
@@ -91,7 +91,8 @@ async fn evict_over_storage_limit(manager: &Arc<EvictionManager>) {
     }
 }
 
-/// Evicts one pod if an eviction threshold is met. A signal with no eligible pod does not block the other signals.
+/// Evicts one pod if an eviction threshold is met. If no pod can be evicted for one eviction signal, the next signal is
+/// tried.
 async fn relieve_pressure(manager: &Arc<EvictionManager>) {
     let observations = observe_signals(&manager.context.config.data);
     for shortage in manager.context.config.eviction.shortages(&observations) {

@@ -19,7 +19,8 @@ const GC_INTERVAL: Duration = Duration::from_secs(300);
 /// Disk usage, in percent, at which unused images are removed.
 const HIGH_THRESHOLD_PERCENT: u64 = 85;
 
-/// Handles that image garbage collection uses: the image store, and the pods and containers whose images must be kept.
+/// The subsystems that image garbage collection needs: the image store, and the pods and containers whose images must
+/// be kept.
 pub(crate) struct ImageGc {
     pub context: Arc<NodeContext>,
     pub pods: Arc<PodIndex>,

@@ -30,8 +30,8 @@ const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Lease renewal interval. A node is considered lost after 10 s without a heartbeat, which tolerates four failed
 /// renewals.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// A Lease renewal that takes longer than this is also sent to another server. This delay plus `LEASE_RENEW_INTERVAL`
-/// is half of the lease duration.
+/// If a Lease renewal takes longer than this delay, a second request is sent to another API server. This delay plus
+/// `LEASE_RENEW_INTERVAL` equals half of the lease duration.
 const LEASE_HEDGE_DELAY: Duration = Duration::from_secs(3);
 /// The Lease's `leaseDurationSeconds`.
 pub(crate) const LEASE_DURATION_S: u64 = 10;
@@ -212,7 +212,8 @@ fn status(
         addresses.push(json!({"type": "InternalIP", "address": ip}));
     }
     addresses.push(json!({"type": "Hostname", "address": reporter.context.config.name}));
-    // Replace the list. A strategic merge would key it by type, and `InternalIP` can occur twice.
+    // Replace the whole list. A strategic merge patch would merge the addresses by type, but the type `InternalIP` can
+    // occur twice.
     addresses.push(json!({"$patch": "replace"}));
     json!({
         "addresses": addresses,
@@ -377,7 +378,8 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
         let cached = reporter.context.node.borrow().clone();
         let marked_unknown = cached.as_deref().is_some_and(is_marked_unknown);
         if marked_unknown && let Some(Ok(object)) = cached.as_deref().map(Written::write) {
-            // Base the transition times on the API object, not on the last write.
+            // Take the conditions' previous transition times from the Node object in the API server, not from the
+            // status that this task last wrote.
             node = object;
         }
         let mut status = status(&reporter, &machine, Some(&node), now);
@@ -454,8 +456,8 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
     }
 }
 
-/// Builds the Lease, used both to create it and as the renewal patch. Every renewal sets the owner reference, because
-/// the Node may not exist yet at the first one.
+/// Builds the Lease object, which is used both to create the Lease and as the patch that renews it. Every renewal sets
+/// the owner reference, because the Node may not exist yet when the Lease is created.
 fn lease(name: &str, node_uid: Option<&str>, now: Timestamp) -> Value {
     let mut lease = json!({
         "apiVersion": "coordination.k8s.io/v1",
@@ -490,8 +492,9 @@ pub(crate) async fn run_lease_renewal(context: Arc<NodeContext>, shutdown: Cance
     }
 }
 
-/// Runs `attempt`. If it takes longer than `LEASE_HEDGE_DELAY`, calls `fail_over` and races a second attempt against
-/// it. The first one continues because in an overloaded cluster it is the more likely to finish in time.
+/// Runs `attempt`. If it takes longer than `LEASE_HEDGE_DELAY`, calls `fail_over` and starts a second attempt in
+/// parallel. The first attempt is not cancelled, because in an overloaded cluster it is more likely than the second
+/// attempt to finish in time.
 async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
     attempt: impl Fn() -> F,
     fail_over: impl FnOnce(),
@@ -539,8 +542,8 @@ fn is_marked_unknown(node: &Node) -> bool {
     })
 }
 
-/// Returns the `allocatable` updates that make extended resources, such as `example.com/dongle`, match the capacity
-/// that was set on the node. A removed resource maps to null.
+/// Returns the changes to `status.allocatable` that make each extended resource, such as `example.com/dongle`, equal to
+/// its value in `status.capacity`. A resource that was removed from the capacity maps to null.
 fn extended_resources(node: &Node) -> BTreeMap<String, Value> {
     let Some(status) = &node.status else {
         return BTreeMap::new();
@@ -607,7 +610,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_renewal_is_hedged_and_not_cancelled() {
-        // Seconds that the first and the second server take; whether the node fails over; seconds until the renewal.
+        // Each case has the response times of the first and the second server in seconds, whether the node fails over,
+        // and the number of seconds until the renewal completes.
         for (delays, moves, expected) in
             [([1, 1], false, 1), ([60, 1], true, 4), ([5, 60], true, 5)]
         {

@@ -13,8 +13,8 @@ use std::time::Duration;
 use trireme_container::{ContainerError, ContainerState, ContainerStatus, Exit};
 use trireme_node_lifecycle::{Instance, Report, SandboxState, StartFailure};
 
-/// Poll interval for a container start that the previous agent began. `MAX_POLLS` intervals add up to the runtime's
-/// start timeout.
+/// Interval for polling the state of a container that the previous agent process was still starting. `MAX_POLLS`
+/// intervals add up to the runtime's start timeout.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLLS: u32 = 3000;
 
@@ -140,15 +140,15 @@ impl Worker {
                 if starting {
                     self.observe(start_report_for_exited(name, attempt, &id, exit));
                 }
-                // Process it like any other exit, including the termination message.
+                // Handle this exit like any other container exit, which includes reading the termination message.
                 start::watch_exit(self, name, attempt);
             }
             ContainerState::Creating => self.await_start(name, attempt),
         }
     }
 
-    /// Waits for a container start that was in progress when the previous agent stopped. The shim completes it
-    /// independently.
+    /// Waits for a container start that was in progress when the previous agent stopped. The shim completes the start
+    /// without the agent.
     fn await_start(&mut self, name: &str, attempt: u32) {
         let id = container_id(&self.uid, name, attempt);
         let (runtime, sender) = (self.manager.runtime.clone(), self.sender.clone());

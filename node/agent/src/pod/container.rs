@@ -71,8 +71,8 @@ fn limits(container: &Container) -> Limits {
     }
 }
 
-/// Returns a container's effective limits. Unset limits inherit the pod-level ones, so that processes in the container
-/// can read them.
+/// Returns a container's effective limits. A limit that the container does not set is inherited from the pod-level
+/// limits, so that processes in the container can read the limit from their own cgroup.
 pub(crate) fn effective_limits(pod: &Pod, container: &Container) -> Limits {
     let own = limits(container);
     let resources = pod.spec.as_ref().and_then(|spec| spec.resources.clone());
@@ -88,8 +88,8 @@ pub(crate) fn effective_limits(pod: &Pod, container: &Container) -> Limits {
     }
 }
 
-/// Returns the pod cgroup's limits. A limit is the sum over all containers if each has one. CPU shares follow the pod's
-/// total request.
+/// Returns the limits of the pod cgroup. If every container has a limit for a resource, the pod's limit is the sum of
+/// those limits. CPU shares are derived from the pod's total request.
 pub(crate) fn pod_limits(pod: &Pod) -> Limits {
     let Some(spec) = &pod.spec else {
         return Limits::default();
@@ -230,8 +230,8 @@ fn volume_mounts(
             (MountSource::Layers { layers, sub_path }, true)
         } else if volumes::claim::is_claim(volume) {
             let found = volumes::claim::resolved(directory, &volume.name).ok_or_else(missing)?;
-            // Only an ephemeral container can reach this point with a block volume in `volumeMounts`, because it is
-            // added after the pod's volumes were checked.
+            // The container lists a block volume in `volumeMounts`. Only an ephemeral container can reach this point,
+            // because ephemeral containers are added after the pod's volumes were checked for this error.
             if found.block {
                 let message = volumes::block::mode_mismatch(&mount.name, true);
                 return Err(StartFailure::Config(message));
@@ -265,7 +265,8 @@ fn non_conflicting(existing: &[Mount], mut edits: Vec<Mount>) -> Vec<Mount> {
     edits
 }
 
-/// Returns the mounts that every container gets, except where the pod has its own mount.
+/// Returns the mounts that every container gets by default, omitting those whose destination is already used by one of
+/// the container's own mounts.
 fn default_mounts(
     container: &Container,
     directory: &PodDirectory,
@@ -309,8 +310,8 @@ fn default_mounts(
         .collect()
 }
 
-/// Returns mounts for the image's declared volumes. They are writable even with a read-only root, start with the
-/// image's content and are deleted with the container.
+/// Returns mounts for the volumes that the image declares. These volumes are writable even if the root file system is
+/// read-only. They initially hold the image's content, and are deleted with the container.
 fn image_volumes(declared: &[String], existing: &[Mount]) -> Vec<Mount> {
     declared
         .iter()

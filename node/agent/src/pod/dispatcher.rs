@@ -136,8 +136,8 @@ pub(crate) async fn run(
                     // server.
                     if let Some(list) = listed.take() {
                         dispatcher.remove_orphans(&list).await;
-                        // Start admitting resizes only now, because pods that were not listed yet may need the
-                        // capacity.
+                        // Start admitting resizes only after the initial list is complete. An earlier resize could take
+                        // capacity that a pod later in the list needs.
                         let watch = resize::run(manager.clone(), shutdown.clone());
                         dispatcher.background.spawn(watch);
                     }
@@ -256,7 +256,8 @@ impl Dispatcher {
             .and_then(|s| s.start_time.as_ref().map(|t| t.0));
         runtime.start_time = reported.or(runtime.start_time);
         let manager = self.manager.clone();
-        // Hold the lock until the worker is in the index, where the pod counts against the node's capacity.
+        // Hold the lock until the worker is in the pod index, because only pods in the index count against the node's
+        // capacity.
         let _allocation = manager.allocation_lock.lock().await;
         if !deleting && let Err(outcome) = self.admit(&pod) {
             self.reject(&pod, &mut runtime, outcome);
@@ -264,7 +265,7 @@ impl Dispatcher {
         self.start(pod, runtime, None);
     }
 
-    /// Rejects a pod: records the event and the outcome, so that none of its containers starts.
+    /// Rejects a pod. Records an event, and sets the pod's outcome so that none of the pod's containers starts.
     pub fn reject(&self, pod: &Pod, runtime: &mut PodRuntime, outcome: Outcome) {
         let record = EventRecord {
             event_type: EventType::Warning,

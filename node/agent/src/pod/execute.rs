@@ -367,7 +367,8 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         let (network, uid) = (manager.network.pod_network.clone(), context.uid.clone());
         let created = tokio::task::spawn_blocking(move || {
             let namespace = network.setup_in(&uid, addresses, existing_netns.as_deref())?;
-            // Install the rules before any container starts, so that no connection bypasses the sidecar.
+            // Install the traffic interception rules before any container starts, so that no connection bypasses the
+            // sidecar.
             if let Some(interception) = interception {
                 interception.apply(&namespace)?;
             }
@@ -378,7 +379,8 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
             Ok(Ok(path)) => {
                 // NetworkPolicies must also apply before any container starts.
                 if !manifest::is_static(pod) {
-                    // Static pods do not wait, because they must start without an API server.
+                    // Static pods do not wait for the NetworkPolicy rules, because they must be able to start without
+                    // an API server.
                     manager
                         .network
                         .policies

@@ -14,7 +14,7 @@ use trireme_node_lifecycle::{EventType, manifest};
 
 use crate::context::NodeContext;
 
-/// Poll interval. A poll only lists a few file names.
+/// Poll interval for the manifest directory. Polling is cheap, because a poll only lists a few files.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a pod keeps running after its manifest becomes invalid, since the file may be in the middle of an edit. The
 /// value is the kubelet's.
@@ -92,7 +92,8 @@ struct ChannelClosed;
 
 impl Watcher {
     async fn run(mut self) -> Result<(), ChannelClosed> {
-        // Read the files without waiting for them to settle, so that adopted pods continue immediately.
+        // On the first poll, read the files immediately instead of waiting for two polls to see the same metadata, so
+        // that adopted static pods resume without delay.
         self.poll_directory(true).await?;
         let uids = self.files.values().filter_map(|file| file.pod.as_ref());
         let uids = uids.map(|[uid, ..]| uid.clone()).collect();
@@ -131,11 +132,13 @@ impl Watcher {
         }
         for (path, stamp) in stamps {
             let file = self.files.entry(path.clone()).or_default();
-            // The file may be in the middle of a write. Read it only when two polls see the same metadata.
+            // Another process may still be writing the file. Read the file only after two consecutive polls have seen
+            // the same metadata.
             let is_unchanged = file.stamp.as_ref() == Some(&stamp);
             file.stamp = Some(stamp);
             file.is_loaded &= is_unchanged;
-            // Retry an invalid file even if it is unchanged, because the cause may be another file.
+            // Retry an invalid file even if it is unchanged, because it may have been rejected for a conflict with
+            // another file.
             if (is_unchanged || is_first) && !file.is_loaded {
                 self.load(&path).await?;
             }
@@ -216,8 +219,8 @@ fn identity(pod: &Pod) -> [String; 3] {
     all.map(|it| it.clone().unwrap_or_default())
 }
 
-/// Lists the candidate manifest files. Names that start with a dot are skipped, since editors and directory symlinks
-/// use them.
+/// Lists the candidate manifest files. Names that start with a dot are skipped, because such names are used for
+/// editors' temporary files and for symlinks to directories.
 fn stamps(directory: &Path) -> io::Result<BTreeMap<PathBuf, FileStamp>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),

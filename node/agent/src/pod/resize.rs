@@ -127,7 +127,8 @@ fn try_apply_resize(
     let text = |error: ContainerError| error.to_string();
     let before = runtime.sandbox_limits(&context.uid).map_err(text)?;
     let (Some(before), Some(sandboxed)) = (before, &context.sandbox) else {
-        // There is no sandbox. The next one and its containers are created with the new limits.
+        // The pod has no sandbox, so there are no cgroups to update. The next sandbox and its containers are created
+        // with the new limits.
         result.containers = containers.to_vec();
         (result.widened, result.last) = (true, last);
         return Ok(());
@@ -201,9 +202,9 @@ fn check_memory_limit(
     }
 }
 
-/// Returns the larger of each pair of limits, which covers both the old and the new size.
+/// Returns, for each resource, the larger of the two limits. The result is sufficient both before and after a resize.
 fn max_limits(one: &Limits, other: &Limits) -> Limits {
-    // An unset limit is the larger one.
+    // An unset limit means unlimited, so it is larger than any other limit.
     let larger = |one: Option<u64>, other: Option<u64>| Some(one?.max(other?));
     let quota = larger(one.cpu_quota_us, other.cpu_quota_us);
     Limits {
@@ -245,7 +246,8 @@ mod tests {
         assert_eq!(check_memory_limit(Some(9), &twenty, &ten, "pod"), Ok(()));
         assert_eq!(check_memory_limit(None, &twenty, &ten, "pod"), Ok(()));
         assert_eq!(check_memory_limit(Some(99), &none, &none, "pod"), Ok(()));
-        // An unchanged limit passes even at full usage, because the page cache fills any limit.
+        // An unchanged limit is accepted even if usage has reached it, because the page cache can grow to fill any
+        // limit.
         assert_eq!(check_memory_limit(Some(10), &ten, &ten, "pod"), Ok(()));
         assert!(check_memory_limit(Some(10), &none, &ten, "pod").is_err());
         let error = check_memory_limit(Some(10), &twenty, &ten, "container \"a\"").unwrap_err();

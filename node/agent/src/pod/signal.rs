@@ -30,7 +30,7 @@ pub(crate) fn signal_number(name: &str) -> Option<i32> {
         .map(|signal| signal as i32)
 }
 
-/// Signals a container's init process. `SIGKILL` kills all of its processes.
+/// Sends a signal to a container's init process. `SIGKILL` is sent to all processes in the container.
 pub(crate) async fn send(
     context: &Context,
     spec: Option<&Container>,

@@ -19,7 +19,8 @@ use trireme_node_lifecycle::{
     EventRecord, EventType, ImageOutcome, Report, StartFailure, manifest,
 };
 
-/// How long a start waits for the initial Service list, which its environment variables need.
+/// How long a container start waits for the initial list of Services, from which the container's service environment
+/// variables are built.
 const SERVICE_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The kubelet's size limit for a termination message.
 const MESSAGE_MAX_BYTES: u64 = 4096;
@@ -156,7 +157,7 @@ async fn try_start(
     let namespace = context.pod.metadata.namespace.clone().unwrap_or_default();
     let mut view = manager.network.services.clone();
     let listed = async { view.wait_for(|view| view.listed()).await.is_ok() };
-    // Static pods do not wait, because they must start without an API server.
+    // Static pods do not wait for the list of Services, because they must be able to start without an API server.
     if !manifest::is_static(&context.pod)
         && !tokio::time::timeout(SERVICE_LIST_TIMEOUT, listed)
             .await
@@ -274,7 +275,8 @@ pub(crate) fn lost(container: &str, attempt: u32, message: String) -> Report {
     }
 }
 
-/// Spawns a task that reports the container's exit. The task may live for years, so it holds only names and paths.
+/// Spawns a task that reports the container's exit. The task lives as long as the container, which may be years, so it
+/// keeps only names and paths in memory.
 pub(crate) fn watch_exit(worker: &mut Worker, container: &str, attempt: u32) {
     let policy = worker
         .container(container)

@@ -21,7 +21,8 @@ type Name = (String, String);
 
 #[derive(Default)]
 pub(crate) struct StaticPods {
-    /// True once the initial scan is complete. From then on, a static pod without a file has been removed.
+    /// True once the initial scan of the manifest directory is complete. After that, a static pod without a manifest
+    /// file is considered removed.
     is_listed: bool,
     /// Pods that start once the previous pod with the same name has terminated.
     waiting: BTreeMap<Name, Pod>,
@@ -120,7 +121,8 @@ impl Dispatcher {
         self.send(uid, PodMessage::Pod(Arc::new(pod))).await;
     }
 
-    /// Called when a worker exits. Starts the static pods that were waiting for its name.
+    /// Starts each waiting static pod whose name is no longer used by another static pod. Called when a pod worker
+    /// exits.
     pub async fn start_waiting_statics(&mut self) {
         let waiting = std::mem::take(&mut self.statics.waiting);
         for (name, pod) in waiting {

@@ -14,12 +14,13 @@ use trireme_model::{ambient, kinds, resize};
 pub(crate) const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// How long a `Pending` status is delayed. Most pods are running by then, which saves a write and keeps obsolete
-/// updates from delaying current ones. The delay is too short for users to notice.
+/// How long the write of a `Pending` status is delayed. Most pods are running before the delay ends, so the `Pending`
+/// status is never written. Skipping it saves a write, and keeps writes of obsolete statuses from delaying writes of
+/// current statuses. The delay is too short for users to notice.
 const PENDING_STATUS_DELAY: Duration = Duration::from_millis(200);
 
-/// How long an unready status is delayed after a ready pod's image changes. The kubelet reports no status while it
-/// replaces the container, and clients rely on the pod staying ready.
+/// How long the write of an unready status is delayed after the image of a ready pod changes. The Kubernetes kubelet
+/// reports no status while it replaces the container, so clients expect the pod to stay ready during the change.
 const IMAGE_CHANGE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Status fields that only the node sets. They are removed when the new status omits them.
@@ -218,7 +219,7 @@ impl Task {
                 }
                 true
             }
-            // The pod was deleted or replaced by one with the same name.
+            // The pod was deleted, or replaced by another pod with the same name.
             Err(error) if error.is_not_found() || error.is_conflict() => true,
             Err(error) if error.is_transient() || error.status().is_none() => {
                 tracing::debug!(pod = self.name, %error, "failed to update a pod's status; retrying");
@@ -251,7 +252,8 @@ pub(crate) fn status_patch(old: &Value, new: &Value) -> Option<Value> {
                     patch.insert(key.clone(), changed);
                 }
             }
-            // Replace the list. A strategic merge would key it by IP and keep the old address.
+            // Replace the whole list. A strategic merge patch would merge the entries by IP, which would keep the old
+            // address.
             "podIPs" | "hostIPs" => {
                 let mut list = value.as_array().cloned().unwrap_or_default();
                 if old.contains_key(key) {
@@ -289,7 +291,7 @@ fn changed_conditions(old: Option<&Value>, new: &Value) -> Option<Value> {
             continue;
         }
         let mut condition = condition;
-        // A merge keeps omitted fields, so clear them explicitly.
+        // A strategic merge patch keeps the fields that it omits, so clear them explicitly with null.
         for key in ["reason", "message"] {
             if condition.get(key).is_none() && before.is_some_and(|b| b.get(key).is_some()) {
                 condition[key] = Value::Null;

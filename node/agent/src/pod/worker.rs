@@ -26,7 +26,8 @@ use trireme_node_lifecycle::{
 /// Capacity of a worker's mailbox. Senders block when it is full, which cannot deadlock because the worker never waits
 /// for a sender.
 const MAILBOX_CAPACITY: usize = 256;
-/// Limit on consecutive plans without new input. A pod normally converges within ten.
+/// Limit on the number of times that the worker plans and starts actions in a row without a new message. A pod normally
+/// needs at most ten rounds.
 const MAX_SYNC_ROUNDS: u32 = 100;
 /// Delay before retrying a failed volume refresh.
 const REFRESH_RETRY_S: i64 = 10;
@@ -57,7 +58,8 @@ pub(crate) struct Worker {
     refresh_again: bool,
     refresh_at: Option<Timestamp>,
     /// True once the API server or the manifest directory has confirmed that the pod still exists. An adopted pod may
-    /// have been replaced while the agent was down, so until then its containers keep running but nothing is started.
+    /// have been replaced while the agent was down. Until the pod is confirmed, its containers keep running, but the
+    /// worker starts nothing new.
     confirmed: bool,
     shutdown: CancellationToken,
 }
@@ -132,7 +134,8 @@ impl Worker {
         if let Some(inventory) = inventory {
             self.confirmed = false;
             self.adopt(&inventory).await;
-            // The previous agent's tokens are not cached, so refresh the volumes now.
+            // The token cache does not survive an agent restart, so refresh the volumes now to request new service
+            // account tokens.
             self.refresh_at = Some(trireme_client::now());
         }
         loop {
@@ -176,8 +179,8 @@ impl Worker {
         }
     }
 
-    /// Plans and starts actions until no action is left. Returns whether the pod is to be removed, and the next wake-up
-    /// time.
+    /// Plans and starts actions until no action is left. Returns whether the pod must now be removed from the node, and
+    /// the time at which the worker must wake up next.
     fn sync_pod(&mut self) -> (bool, Option<Timestamp>) {
         for _ in 0..MAX_SYNC_ROUNDS {
             let now = trireme_client::now();
@@ -189,7 +192,8 @@ impl Worker {
             for action in &plan.actions {
                 self.runtime.begin(action, now);
             }
-            // Checkpoint before executing, so that the next agent knows about the actions.
+            // Checkpoint before executing the actions, so that after a restart the agent knows which actions may have
+            // started.
             self.save();
             if plan.actions.is_empty() {
                 self.sync_mesh_membership();
@@ -218,7 +222,7 @@ impl Worker {
         )
     }
 
-    /// Enrolls the pod in the ambient mesh or removes it, according to its labels and its sandbox.
+    /// Adds the pod to the ambient mesh or removes it from the mesh, depending on the pod's labels and sandbox.
     fn sync_mesh_membership(&mut self) {
         let state = WorkerState {
             pod: &self.pod,
@@ -512,7 +516,7 @@ impl Worker {
     /// Deletes the Pod object after its final status has been written.
     fn delete_object(&mut self) {
         let Some(writer) = &self.status else {
-            // A static pod has only a mirror pod, which is deleted after the worker exits.
+            // A static pod has no Pod object of its own to delete. Its mirror pod is deleted after the worker exits.
             self.observe(Report::Deleted);
             return;
         };

@@ -50,8 +50,9 @@ pub(crate) async fn profile(
     }
 }
 
-/// Loads the default profile if necessary and returns its name. Each agent process loads the profile once, because it
-/// may differ between releases, and reloads it if it was removed from the kernel.
+/// Loads the default profile into the kernel if necessary, and returns the profile's name. Each agent process loads the
+/// profile once, because an earlier release may have loaded a different version. The profile is loaded again if it has
+/// been removed from the kernel.
 async fn default_profile(data: &Path) -> Result<String, String> {
     static LOADED: Mutex<bool> = Mutex::const_new(false);
     let mut loaded = LOADED.lock().await;
@@ -64,8 +65,9 @@ async fn default_profile(data: &Path) -> Result<String, String> {
     Ok(DEFAULT_PROFILE_NAME.to_owned())
 }
 
-/// Returns true if the profile is known not to be loaded. Returns false if the kernel's list is unreadable or the
-/// profile is namespaced or stacked; a missing profile then fails the container start.
+/// Returns true if the profile is definitely not loaded. Returns false if the check is not possible, because the
+/// kernel's list is unreadable or because the profile is namespaced or stacked. If such a profile is in fact missing,
+/// the container start fails later.
 fn is_missing(name: &str) -> bool {
     let is_plain = !name.starts_with(':') && !name.contains("//&");
     is_plain && std::fs::read_to_string(PROFILES).is_ok_and(|list| !is_listed(&list, name))

@@ -63,8 +63,8 @@ pub(crate) fn identity(
         .and_then(|gid| u32::try_from(gid).ok())
         .unwrap_or(resolved.gid);
     let strict = pod_context.supplemental_groups_policy.as_deref() == Some("Strict");
-    // Include the primary group. Otherwise a setgid binary could drop it and bypass permissions that deny that group
-    // access.
+    // Add the primary group to the supplementary groups. Otherwise a process could leave the group by running a setgid
+    // binary, and then bypass file permissions that deny access to the group.
     let mut groups = vec![gid];
     if !strict {
         groups.extend(resolved.supplemental_gids.iter().filter(|it| **it != gid));

@@ -1,4 +1,5 @@
-//! SELinux: reads the host's container policy, allocates MCS categories to pods, and relabels what a container mounts.
+//! SELinux: reads the host's container policy, allocates Multi-Category Security (MCS) categories to pods, and relabels
+//! the files and volumes that a container mounts.
 
 use crate::context::pod_index::PodIndex;
 use crate::host::checkpoint::{self, PodDirectory};
@@ -16,7 +17,7 @@ use trireme_node_lifecycle::lsm::labels::{self, Categories, Label, Policy};
 const CONFIG: &str = "/etc/selinux/config";
 /// Contexts file of a container policy that is installed in addition to the host's policy.
 const CONTAINER_CONTEXTS: &str = "/usr/share/containers/selinux/contexts";
-/// Writing a label to this file succeeds only if the policy considers it valid.
+/// Writing a label to this file succeeds only if the label is valid under the loaded SELinux policy.
 const CONTEXT_CHECK_FILE: &str = "/sys/fs/selinux/context";
 
 /// Computes a container's SELinux labels and relabels its files and volumes. Returns no labels on a host without
@@ -101,7 +102,8 @@ pub(crate) async fn prepare(
     result.map_err(|error| error.to_string())?
 }
 
-/// Reads the container policy. This happens for each container, because a policy may be installed while the node runs.
+/// Reads the SELinux policy for containers. It is read again for each container, because a policy may be installed
+/// while the node is running.
 fn policy() -> Result<Policy, String> {
     let config = std::fs::read_to_string(CONFIG).unwrap_or_default();
     let mut lines = config.lines();
@@ -132,15 +134,15 @@ fn policy() -> Result<Policy, String> {
     }
 }
 
-/// Returns false if the SELinux policy rejects the label. If the agent lacks permission to run the check, returns true,
-/// and an invalid label fails when it is used.
+/// Returns false if the SELinux policy rejects the label. Returns true if the agent lacks permission to run the check;
+/// an invalid label then causes an error when it is applied.
 fn is_valid_label(label: &Label) -> bool {
     let checked = std::fs::write(CONTEXT_CHECK_FILE, label.to_string());
     !checked.is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
 }
 
-/// Returns the pod's MCS categories, which it keeps while its directory exists. They differ from those that other pods
-/// on the node have or request.
+/// Returns the pod's MCS categories, allocating them if necessary. The pod keeps its categories as long as its
+/// directory exists. They differ from the categories that other pods on the node have or request.
 fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categories, String> {
     static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
     let _guard = lock(&ALLOCATION_LOCK);

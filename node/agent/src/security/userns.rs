@@ -1,4 +1,5 @@
-//! User namespaces: allocates a range of host UIDs to each pod, from its first sandbox until the pod is removed.
+//! User namespaces: allocates a range of host UIDs to each pod that uses a user namespace. The pod keeps the range from
+//! the creation of its first sandbox until the pod is removed.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};

@@ -1,7 +1,8 @@
 //! Atomic writer for ConfigMap, Secret, downward API and projected volumes.
 //!
-//! The layout is the kubelet's, and applications rely on it. The files are in a timestamped directory, `..data` is a
-//! symlink to it, and each visible name is a symlink through `..data`. One rename therefore updates all files.
+//! The layout is the same as the kubelet's, because applications rely on it. The files are in a timestamped directory,
+//! and `..data` is a symlink to that directory. Each visible name is a symlink to `..data/<name>`. Replacing `..data`
+//! with a single rename therefore updates all files at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -40,7 +41,7 @@ pub(crate) fn check_path(path: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Updates the directory to contain exactly these files. Returns false if it already did.
+/// Updates the directory to contain exactly these files. Returns false if the directory was already up to date.
 pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bool> {
     std::fs::create_dir_all(directory)?;
     let data = directory.join(DATA);

@@ -1,6 +1,7 @@
 //! Raw block volumes, backed by a CSI driver or a local disk.
 //!
-//! The container gets its own device node, and its device cgroup allows access to it.
+//! The container gets its own device node for the volume, and the container's device cgroup allows access to the
+//! device.
 
 use super::claim;
 use crate::host::checkpoint::PodDirectory;

@@ -125,7 +125,7 @@ pub(super) async fn prepare(
     blocking(move || {
         std::fs::create_dir_all(record.parent().unwrap_or(Path::new("/")))?;
         let bytes = serde_json::to_vec(&found).map_err(io::Error::other)?;
-        // Write durably, because containers need the record after a power failure.
+        // Write the record durably, because the pod's containers need it when they restart after a power failure.
         trireme_atomic_file::replace(&record, &bytes)
     })
     .await

@@ -1,5 +1,5 @@
-//! Image volumes. The reference is resolved once per pod, so all containers see the same files across restarts. Each
-//! container mounts the layers itself.
+//! Image volumes. The image reference is resolved once per pod, so all containers see the same files, even after a
+//! restart. Each container mounts the image's layers separately.
 
 use crate::host::checkpoint::{self, PodDirectory};
 use k8s_openapi::api::core::v1::{ImageVolumeSource, Pod};
@@ -19,7 +19,7 @@ pub(crate) fn layers(directory: &PodDirectory, volume: &str) -> Option<Vec<PathB
     checkpoint::read_json(&record(directory, volume))
 }
 
-/// Records the volume's layers, unless another container already did.
+/// Records the volume's layers, unless they were already recorded for another container.
 pub(crate) fn record_layers(
     directory: &PodDirectory,
     volume: &str,

@@ -17,8 +17,8 @@ const SYSTEM_DIRS: [&str; 16] = [
     "/sys", "/tmp", "/usr", "/var", "/var/lib",
 ];
 
-/// Returns a volume's path if it is to be relabelled. hostPath and NFS volumes keep their labels, and images are shared
-/// between pods.
+/// Returns a volume's path if the volume must be relabelled. hostPath and NFS volumes keep their labels. Image volumes
+/// are not relabelled either, because images are shared between pods.
 pub(crate) fn relabel_path(directory: &PodDirectory, volume: &Volume) -> Option<PathBuf> {
     if claim::is_claim(volume) {
         let found = claim::resolved(directory, &volume.name)?;
@@ -39,7 +39,7 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
             "relabelling a system directory is not allowed",
         ));
     }
-    // A label that does not fit in the buffer is a different label.
+    // The buffer only has room for the expected label. If the current label does not fit, it must be a different label.
     let mut present = vec![0; label.len() + 1];
     if let Ok(length) = rustix::fs::getxattr(&path, LABEL_ATTRIBUTE, &mut present[..]) {
         let present = &present[..length];
@@ -58,7 +58,7 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
         )))?)
     });
     match children.and_then(|()| Ok(set(&path)?)) {
-        // The file system has one label for all files, or is read-only.
+        // Ignore the error if the file system is read-only or does not support per-file labels.
         Err(error)
             if matches!(
                 Errno::from_io_error(&error),

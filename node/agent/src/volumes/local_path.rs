@@ -1,15 +1,15 @@
 //! Creates the directory of a `local-path` volume exactly once.
 //!
-//! A missing directory means either that the volume is new or that its data is lost, and a pod must never start on an
-//! empty directory in the second case. The API does not distinguish the two, so the node keeps records:
+//! A missing directory means either that the volume is new or that its data is lost. If the data is lost, a pod must
+//! never start on an empty directory. The API objects do not show which case applies, so the node keeps records:
 //!
 //! ```text
 //! volume-records/preexisting.json   volumes that this node already had when it first listed them
 //! volume-records/created/<volume>   the volume's directory has existed
 //! ```
 //!
-//! A node that has lost its data directory, has left and rejoined, or was upgraded from a release without records
-//! starts with none, and therefore treats all of its volumes as preexisting.
+//! A node has no records if it has lost its data directory, has left and rejoined the cluster, or was upgraded from a
+//! release that kept no records. Such a node treats all of its volumes as preexisting.
 
 use crate::host::checkpoint;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
@@ -62,7 +62,8 @@ impl Records {
         let _ = std::fs::remove_file(self.created(volume));
     }
 
-    /// Ensures that `path`, the directory of `volume`, exists for `pod`; creates it only if the volume is new.
+    /// Ensures that the directory of `volume` exists at `path` before `pod` mounts it. Creates the directory only if
+    /// the volume is new.
     pub fn ensure(&self, volume: &PersistentVolume, pod: &Pod, path: &Path) -> Result<(), Error> {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         let failed = |source| Error::Io {
@@ -90,7 +91,8 @@ impl Records {
 
     fn is_new(&self, volume: &PersistentVolume, pod: &Pod) -> bool {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
-        // A volume that is not named after its claim's UID was recreated from a manifest, and had data before.
+        // A newly provisioned volume is named `pvc-<claim UID>`. A volume with any other name was recreated from a
+        // manifest, so it is not new and has held data before.
         let claim = volume.spec.as_ref().and_then(|it| it.claim_ref.as_ref());
         if name.strip_prefix("pvc-") != claim.and_then(|claim| claim.uid.as_deref()) {
             return false;

@@ -41,7 +41,7 @@ pub(crate) struct VolumeManager {
     pub pods: Arc<PodIndex>,
     /// The registered CSI drivers.
     pub drivers: csi::Drivers,
-    /// A pod's ResourceClaims are unprepared together with its volumes.
+    /// The DRA manager. It is needed because a pod's ResourceClaims are unprepared when the pod's volumes are removed.
     pub dra: Arc<DraManager>,
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn prepare(
     directory: &PodDirectory,
     sources: &Sources<'_>,
 ) -> Result<(), Vec<String>> {
-    // Set them up concurrently, since some may have to wait for attachment.
+    // Set up the volumes concurrently, because some of them may have to wait until they are attached to the node.
     let all = volumes(sources.pod).map(|volume| set_up(manager, directory, sources, volume));
     let all = join_all(all).await.into_iter();
     let problems: Vec<String> = all.filter_map(Result::err).collect();
@@ -319,8 +319,8 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
     }
 }
 
-/// Returns true if anything is mounted at or below a path. It reads only the mount table, because accessing a network
-/// file system whose server is down would block.
+/// Returns true if anything is mounted at or below a path. Reads only the mount table and never accesses the path,
+/// because the access would block on a network file system whose server is down.
 fn is_mounted(path: &Path) -> io::Result<bool> {
     let mut mounts = trireme_container::mount_points()?.into_iter();
     Ok(mounts.any(|mount| mount.path.starts_with(path)))
@@ -334,7 +334,8 @@ pub(crate) async fn tear_down(
 ) {
     let (mut last_error, mut backoff) = (String::new(), INITIAL_REMOVE_BACKOFF);
     loop {
-        // Try both DRA and CSI drivers, so that a failure of one does not block the other.
+        // Release both the DRA claims and the CSI volumes before checking for errors, so that a failing driver of one
+        // kind does not block the other kind.
         let unprepared = dra::release(&manager.dra, directory).await;
         let (reason, removed) = match (unprepared, remote::release(manager, directory).await) {
             (Ok(()), Ok(())) => {
@@ -359,8 +360,8 @@ pub(crate) async fn tear_down(
     }
 }
 
-/// Removes a pod's local volumes. Fails while it has CSI or NFS mounts or prepared ResourceClaims. hostPath and PVC
-/// data is kept.
+/// Removes a pod's local volumes. Fails while the pod has CSI or NFS mounts or prepared ResourceClaims. The data of
+/// hostPath and PVC volumes is kept.
 pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
     if !remote::Entry::all(directory).is_empty() || dra::has_claims(directory) {
         return Err(io::Error::other(

@@ -10,11 +10,12 @@ use std::time::Duration;
 use tokio::process::Command;
 
 const HELPER: &str = "mount.nfs";
-/// Mount timeout. The kernel would wait minutes for an unresponsive server, during which the pod would show no cause
-/// and could not be deleted.
+/// Mount timeout. Without it, the kernel would wait minutes for an unresponsive NFS server. During that time, the pod
+/// would report no error and could not be deleted.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Unmount timeout. Removing a server's last mount blocks until the kernel has closed its session, which takes minutes
-/// if the server is down. The mount itself disappears immediately.
+/// Unmount timeout. Removing the last mount of an NFS server blocks until the kernel has closed its session with that
+/// server, which takes minutes if the server is down. The mount itself disappears immediately, so there is no need to
+/// wait that long.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An NFS export to mount.
@@ -36,8 +37,9 @@ impl Export {
         }
     }
 
-    /// Returns the mount options for a single foreground attempt. The agent does the retrying and reports errors. With
-    /// `bg`, `mount.nfs` would succeed before mounting, and the pod would write to the node's disk.
+    /// Returns the mount options, adjusted so that `mount.nfs` makes a single attempt in the foreground. The agent
+    /// retries and reports errors itself. The `bg` option is removed because `mount.nfs` would report success before
+    /// the volume is mounted, and the pod would then write to the node's disk.
     fn mount_options(&self) -> String {
         let all = self.options.iter().flat_map(|it| it.split(','));
         let options = all.filter(|it| *it != "bg" && !it.starts_with("retry="));
@@ -57,7 +59,7 @@ fn has_client(file_systems: &str) -> bool {
     let mut names = file_systems
         .lines()
         .filter_map(|line| line.split('\t').nth(1));
-    // `nfsd` is the server.
+    // Do not match `nfsd`, which is the NFS server.
     names.any(|name| matches!(name, "nfs" | "nfs4"))
 }
 
@@ -90,8 +92,8 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
     if output.status.success() {
         return Ok(());
     }
-    // `mount.nfs` makes the kernel load its NFS module, so if `/proc/filesystems` still lists no NFS client, the kernel
-    // has none.
+    // `mount.nfs` makes the kernel load its NFS module. If `/proc/filesystems` still lists no NFS client afterwards,
+    // the kernel does not support NFS mounts.
     let file_systems = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
     let stderr = String::from_utf8_lossy(&output.stderr);
     let stderr = stderr.trim().replace('\n', "; ");
@@ -101,7 +103,8 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
     })
 }
 
-/// Unmounts lazily, which also works if the server is down. The pod's writes were flushed when it closed its files.
+/// Unmounts lazily, which works even if the NFS server is down. The pod's writes were already flushed when the pod
+/// closed its files.
 pub(super) async fn unmount(target: &Path) -> Result<(), String> {
     let (sender, done) = tokio::sync::oneshot::channel();
     let path = target.to_owned();
@@ -111,7 +114,8 @@ pub(super) async fn unmount(target: &Path) -> Result<(), String> {
         }
         Ok(())
     };
-    // Use a plain thread, because agent shutdown would wait for one of tokio's blocking threads.
+    // Use a plain thread instead of `spawn_blocking`. The unmount can block for minutes, and tokio waits for its
+    // blocking threads when the agent shuts down.
     let thread = std::thread::Builder::new().spawn(move || drop(sender.send(work())));
     thread.map_err(|error| error.to_string())?;
     let unmounted = match tokio::time::timeout(UNMOUNT_TIMEOUT, done).await {

@@ -1,7 +1,7 @@
 //! Applies a pod's `fsGroup` to the files of a volume.
 //!
-//! Another pod may modify the volume concurrently, so files are never accessed by a path in which a symlink could lead
-//! out of the volume.
+//! Another pod may modify the volume concurrently, and could insert a symlink that points outside the volume. Files are
+//! therefore never accessed through a path that could follow such a symlink.
 
 use k8s_openapi::api::core::v1::Pod;
 use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags};
@@ -23,7 +23,8 @@ const PATH_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 #[derive(Clone, Copy)]
 pub(super) struct FsGroup {
     pub id: u32,
-    /// True for `fsGroupChangePolicy: Always`, which ignores the state of the volume's root.
+    /// True for `fsGroupChangePolicy: Always`, which applies the group even if the volume's root directory already has
+    /// the right group and mode.
     always: bool,
 }
 

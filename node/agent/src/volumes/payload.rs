@@ -10,7 +10,8 @@ use k8s_openapi::api::core::v1::{
 
 /// The file mode if `defaultMode` is not set.
 const DEFAULT_MODE: u32 = 0o644;
-/// Limit on a volume's total size: the size of an API object times a generous number of projection sources.
+/// Limit on the total size of a volume's files. It is the maximum size of an API object, multiplied by a generous
+/// number of sources for a projected volume.
 const PAYLOAD_MAX_BYTES: usize = 16 * 1024 * 1024;
 
 /// The sources of volume content.
@@ -117,7 +118,8 @@ async fn project(
     if let Some(source) = &projection.service_account_token {
         let path = check_path(&source.path)?;
         let token = sources.tokens.get(sources.pod, volume, source).await?;
-        // If the reading user or group is known, restrict the token to it.
+        // If the pod's containers all run as one known user, or the pod has an `fsGroup`, make the token readable only
+        // by that user or group.
         let owner = sole_user(sources.pod);
         let is_restricted = owner.or(super::fs_group(sources.pod)).is_some();
         let file = File {

@@ -1,8 +1,9 @@
 //! Reclaims `local-path` volumes: removes their directories when the PersistentVolumes are deleted.
 //!
-//! Each such volume has a finalizer that only its node removes, after the directory. A node that was offline or crashed
-//! in between therefore finds the remaining work when it lists its volumes again. A directory that no volume in the API
-//! refers to is never removed, because it may belong to an earlier cluster.
+//! Each `local-path` volume has a finalizer. As long as the volume's Node object exists, only that node removes the
+//! finalizer, and only after it has removed the directory. If the node is offline or crashes before it finishes, the
+//! volume therefore remains in the API, and the node completes the removal when it next lists its volumes. A directory
+//! that no volume in the API refers to is never removed, because it may belong to an earlier cluster.
 
 use super::claim;
 use super::local_path::Records;
@@ -38,7 +39,8 @@ fn directory(volume: &Value) -> Result<Option<PathBuf>, String> {
     }
     let path = PathBuf::from(volume["spec"]["local"]["path"].as_str().unwrap_or_default());
     let last = path.file_name().and_then(|name| name.to_str());
-    // A volume's directory is named after it. Never remove any other path that the spec may contain.
+    // The name of a volume's directory starts with the volume's name. If the spec contains any other path, never remove
+    // that path.
     let rest = last.and_then(|last| last.strip_prefix(meta::name(volume)));
     let own = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('_'));
     match own && path.is_absolute() && !meta::name(volume).is_empty() {
@@ -86,7 +88,7 @@ async fn reclaim(context: &NodeContext, volume: &Value) -> Result<(), String> {
         .await
     {
         Ok(_) => Ok(()),
-        // The volume is already deleted, or the watch delivers a newer version.
+        // The volume is already deleted, or it was modified and the watch will deliver the newer version.
         Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
         Err(error) => Err(error.to_string()),
     }

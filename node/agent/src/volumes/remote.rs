@@ -1,7 +1,7 @@
 //! Mount records for CSI and NFS volumes.
 //!
 //! A record is written to the pod directory before any mount step, and removed once the volume is fully unmounted.
-//! After a crash, the next agent resumes from it.
+//! After a crash, the restarted agent resumes from the record.
 
 use super::block;
 use super::csi::{self, MountRequest};
@@ -90,7 +90,8 @@ pub(crate) struct Record {
     pub step: Step,
     /// The boot ID at the time of the step. Mounts do not survive a reboot.
     pub boot: String,
-    /// True if the volume needs attaching. It must not be detached until the node has unmounted it.
+    /// True if the volume must be attached to the node. Such a volume must not be detached until the node has unmounted
+    /// it.
     pub attached: bool,
     /// True if the driver sets `requiresRepublish`.
     pub renewed: bool,
@@ -173,7 +174,7 @@ fn all_entries(node: &Path) -> Vec<Entry> {
     entries.map(|(_, entry)| entry).collect()
 }
 
-/// Returns the volumes for the node's `volumesInUse`, which prevents them from being detached.
+/// Returns the volumes for the node's `volumesInUse` list. A volume in that list is not detached.
 pub(crate) fn in_use(node: &Path) -> BTreeSet<String> {
     let entries = all_entries(node).into_iter();
     entries
@@ -248,7 +249,7 @@ pub(super) async fn mount(
     Ok(target)
 }
 
-/// Unmounts all of a pod's CSI and NFS volumes. A failure of one does not block the others.
+/// Unmounts all of a pod's CSI and NFS volumes. If one volume fails to unmount, the other volumes are still unmounted.
 pub(super) async fn release(
     manager: &VolumeManager,
     directory: &PodDirectory,

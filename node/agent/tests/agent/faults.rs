@@ -15,8 +15,8 @@ cases![
     image_change_delays_unready_status,
 ];
 
-/// Kills and restarts the agent whenever the pod's checkpoint changes, which happens before each step, until `done`.
-/// Returns the number of kills.
+/// Kills and restarts the agent whenever the pod's checkpoint changes, until `done` returns true. The agent writes the
+/// checkpoint before each step. Returns the number of kills.
 async fn kill_at_each_step(
     fixture: &mut Fixture,
     pod: &Value,
@@ -89,7 +89,7 @@ async fn node_pressure_evicts_pods() {
         ("pid", "pids", "PIDPressure"),
     ] {
         fixture.kill();
-        // A threshold of 100% is met on every machine.
+        // Less than 100% of the resource is available on any machine, so this eviction threshold is always met.
         let threshold = format!("nodefs.available<1,{signal}.available<100%");
         std::fs::write(fixture.directory.path().join("eviction"), threshold).unwrap();
         fixture.pod(signal, pod(0));

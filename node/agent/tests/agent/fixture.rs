@@ -191,7 +191,7 @@ impl Fixture {
             .append(true)
             .open(self.directory.path().join("agent.log"))
             .unwrap();
-        // Binaries that the test provides take precedence.
+        // Put the test's `bin` directory first in `PATH`, so that its binaries take precedence.
         let bin_dir = self.directory.path().join("bin").display().to_string();
         let system_path = std::env::var("PATH").unwrap_or_default();
         let child = Command::new(std::env::current_exe().unwrap())

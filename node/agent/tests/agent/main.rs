@@ -18,7 +18,8 @@ use std::time::{Duration, Instant};
 /// A test that takes longer than this is considered hung.
 const CASE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Enters private network and mount namespaces, because the agent claims addresses, packet rules and port 53.
+/// Enters private network and mount namespaces, because the agent configures IP addresses, installs packet rules and
+/// binds port 53.
 fn enter_namespaces() {
     use nix::mount::{MsFlags, mount};
     use nix::sched::{CloneFlags, unshare};

@@ -1,4 +1,5 @@
-//! CSI and NFS volume tests, with an in-process CSI driver whose mounts the agent can see and a fake `mount.nfs`.
+//! CSI and NFS volume tests. They use a fake `mount.nfs` and a CSI driver that runs in the test process. The driver's
+//! mounts are visible to the agent.
 
 use crate::fixture::{Fixture, NODE};
 use crate::mock_api::TIMEOUT;
@@ -352,7 +353,7 @@ async fn pods_get_raw_block_volumes() {
     })
     .await;
 
-    // Use the device that the driver published as a local block volume, which a second pod reads.
+    // Define a local block volume on the device that the CSI driver published, and read that volume from a second pod.
     let api = &csi.fixture.api;
     let raw = api.get(kinds::POD, "default", "raw").expect("get the pod");
     let uid = trireme_model::meta::uid(&raw);

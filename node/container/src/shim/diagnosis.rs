@@ -1,5 +1,6 @@
-//! Captures the cause of libcontainer failures. Its errors name only the failed step ("failed syscall") and log the
-//! cause, often from a forked child. Its error logs are therefore collected in a pipe that survives forks.
+//! Captures the cause of libcontainer failures. The errors that libcontainer returns name only the failed step ("failed
+//! syscall"). The cause is only logged, often by a forked child. This module therefore collects libcontainer's error
+//! logs in a pipe that forked children inherit.
 
 use std::fmt::Write;
 use std::io::Read;
@@ -9,7 +10,8 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// Maximum length of a captured line, so that all lines of one start fit in the 64 KiB pipe buffer.
+/// Maximum length of a captured line, chosen so that all lines logged during one container start fit in the 64 KiB pipe
+/// buffer.
 const LINE_MAX_BYTES: usize = 2048;
 
 /// Collects libcontainer's error logs until `first_error` is called.

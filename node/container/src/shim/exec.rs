@@ -59,7 +59,7 @@ fn start_process(
     env.extend(exec.env.iter().cloned());
     let user = exec.user.as_ref().unwrap_or(&spec.user);
     let process = bundle::process(&spec, &exec.args, &env, user, exec.tty)?;
-    // The new process inherits its OOM score from this one.
+    // The new process inherits its OOM score from the exec helper.
     start::allowed_oom_score(spec.oom_score_adj);
     start::chown_pipes(&spec, user, &descriptors);
     let started = start_in_container(directory, &spec, &exec, process, descriptors);

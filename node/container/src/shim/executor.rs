@@ -108,7 +108,8 @@ impl Executor for ProgramExecutor {
             return fail(format!("exec: {path:?}: invalid path"));
         };
         if let Some(size) = self.size {
-            // Set the size here rather than through the master, because the process may query it as soon as it starts.
+            // Set the terminal size here rather than through the PTY master, because the process may query the size as
+            // soon as it starts.
             terminal::set_size(&std::io::stdin(), size);
         }
         let Err(error) = nix::unistd::execve(&program, &args, &self.environment.borrow());

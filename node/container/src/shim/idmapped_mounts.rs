@@ -15,8 +15,8 @@ use crate::error::ContainerError;
 use crate::spec::{ContainerSpec, Namespaces, PidNamespace, Users};
 use crate::subpath;
 
-/// World-traversable staging directory. It is only mounted over in the shim's private mount namespace, so it stays
-/// empty on the host.
+/// World-traversable staging directory. Mounts are made on it only in the shim's private mount namespace, so the
+/// directory stays empty on the host.
 const STAGING_DIR: &str = "/run/trireme-containers";
 
 pub(crate) struct MountStaging {

@@ -1,5 +1,6 @@
-//! Joins a new process to a running container. libcontainer would apply neither the pod's user namespace nor the
-//! container's seccomp filter to it, so this module performs libcontainer's steps itself, in the same order.
+//! Adds a new process to a running container. libcontainer would apply neither the pod's user namespace nor the
+//! container's seccomp filter to the new process, so this module performs libcontainer's steps itself, in the same
+//! order.
 
 use std::fs::File;
 use std::io;
@@ -75,7 +76,8 @@ pub(crate) fn start(
         }
         Err(e) => return Err(failed(&e)),
     };
-    // Close the parent's copies, so that the peers see EOF when the child exits.
+    // Close the parent's copies of the stream descriptors, so that the other end of each stream sees EOF when the child
+    // exits.
     drop(streams);
     match report.outcome() {
         Some(text) => Err(start::start_error(text)),
@@ -155,7 +157,8 @@ fn enter(
     if let Some(profile) = process.apparmor_profile() {
         apparmor::apply_profile(profile)?;
     }
-    // Change directory before switching users, because the target user may lack access to it.
+    // Change to the working directory before switching users, because the target user may lack access to that
+    // directory.
     std::env::set_current_dir(process.cwd())?;
     // This fails if a symlink led outside the container's root.
     std::env::current_dir()?;

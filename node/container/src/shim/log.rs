@@ -109,8 +109,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// Writes whole lines. They are dropped if the disk is full or failing, because a container must not block on its
-    /// log.
+    /// Writes whole lines. The lines are dropped if the disk is full or failing, because a container must not block on
+    /// its log.
     pub fn write(&mut self, mut text: &[u8]) {
         while !text.is_empty() {
             let remaining = self.spec.max_bytes.saturating_sub(self.bytes) as usize;
@@ -138,7 +138,8 @@ impl LogFile {
             return;
         }
         if let Some(file) = &mut self.file {
-            // Count the bytes even if the write fails, so that a full disk eventually triggers a rotation.
+            // Count the bytes even if the write fails, so that the file still reaches its size limit and is rotated
+            // when the disk is full.
             self.bytes += text.len() as u64;
             let _ = file.write_all(text);
         }

@@ -1,4 +1,4 @@
-//! Creates a pod's user namespace and the namespaces that it owns.
+//! Creates a pod's user namespace and the other namespaces that the user namespace owns.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -104,7 +104,8 @@ fn run_child(spec: &SandboxSpec, outside: &OwnedFd) {
     let _ = control::receive(outside.as_raw_fd());
 }
 
-/// Switches to UID and GID 0 in the user namespace. A process that has just entered one has unmapped IDs.
+/// Switches to UID and GID 0 in the user namespace. A process that has just entered a user namespace still has its host
+/// IDs, which are not mapped there.
 fn become_root() -> std::io::Result<()> {
     let (user, group) = (Uid::from_raw(0), Gid::from_raw(0));
     setresgid(group, group, group)?;

@@ -11,7 +11,8 @@ use crate::cgroup::Cgroup;
 use crate::process::ProcessIdentity;
 use crate::shim::{namespaces, reply, signals};
 
-/// Creates the PID namespace and forks its init process. `users` is the user namespace that should own it, if any.
+/// Creates the PID namespace and forks its init process. `users` is the user namespace that should own the PID
+/// namespace, if any.
 pub(crate) fn run(cgroup: &str, users: Option<&Path>, control: OwnedFd) -> i32 {
     let _ = setsid();
     let _ = std::env::set_current_dir("/");

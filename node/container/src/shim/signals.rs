@@ -9,13 +9,14 @@ pub(crate) struct ChildExit {
     pub signal: Option<i32>,
 }
 
-/// Resets all signal dispositions and the signal mask to their defaults. Both are inherited across `exec`, and Rust
-/// ignores SIGPIPE.
+/// Resets all signal dispositions and the signal mask to their defaults. Otherwise the container would inherit them
+/// across `exec`, including the ignored SIGPIPE that the Rust runtime sets up.
 pub(crate) fn reset() {
     // SAFETY: plain system calls with valid, local arguments.
     unsafe {
-        // Use the raw syscall, because glibc ignores its two internal signals when spawning and does not allow changing
-        // them. An all-zero kernel `sigaction` (handler, flags, restorer, mask) selects the default action.
+        // Use the raw syscall, because glibc sets its two internal signals to ignored when it spawns a process, and its
+        // `sigaction` wrapper does not allow changing them. An all-zero kernel `sigaction` (handler, flags, restorer,
+        // mask) selects the default action.
         let default = [0u64; 4];
         for signal in 1..=64 {
             libc::syscall(
@@ -83,8 +84,9 @@ pub(crate) fn reap(watched: i32) -> Option<ChildExit> {
     }
 }
 
-/// Kills and reaps every child after a failed start. A zombie reparented to the host's init would keep the container's
-/// PID namespace alive, and block the exit of the container's init process, until it is reaped.
+/// Kills and reaps every child after a failed start. Otherwise a child could become a zombie that is reparented to the
+/// host's init. Until that zombie is reaped, it would keep the container's PID namespace alive and block the exit of
+/// the container's init process.
 pub(crate) fn kill_children() {
     let own_pid = std::process::id();
     let list = std::fs::read_to_string(format!("/proc/self/task/{own_pid}/children"));

@@ -86,7 +86,8 @@ pub(crate) fn start(
     let is_covered = bundle::dev_volume_has_nodes(spec, &binds);
     let result = launch(directory, spec, &cgroup, is_covered, diagnosis);
     own_mounts.leave()?;
-    // Restore the shim's OOM score, because libcontainer sets the container's score on this process first.
+    // Restore the shim's OOM score. libcontainer overwrites it with the container's score before it starts the
+    // container.
     protect_from_oom();
     let (pid, io) = match result {
         Ok(started) => started,
@@ -109,8 +110,8 @@ pub(crate) fn start(
     })
 }
 
-/// A private mount namespace for container setup. Only the container keeps the mounts made in it, so they are unmounted
-/// when the container exits, and the container does not keep other pods' mounts busy.
+/// A private mount namespace for container setup. After setup, only the container references the mounts made in this
+/// namespace, so they are unmounted when the container exits. The container also does not keep other pods' mounts busy.
 struct MountNamespace {
     outside: fs::File,
 }
@@ -165,7 +166,7 @@ fn shared_trees(spec: &ContainerSpec) -> Result<BTreeMap<usize, OwnedFd>, Contai
             let reason = if spec.namespaces.users.is_some() {
                 Some("in a pod with a user namespace")
             } else if mount.destination == Path::new("/dev") {
-                // The container's device mounts would propagate to the host.
+                // With bidirectional propagation at `/dev`, the container's device mounts would propagate to the host.
                 Some("at /dev")
             } else {
                 None
@@ -359,8 +360,8 @@ fn launch(
     Ok((pid as u32, io))
 }
 
-/// Unmounts the temporary mount over a volume at `/dev` (see [`bundle::dev_volume_has_nodes`]) while the container's
-/// init process waits to be started.
+/// Unmounts the temporary mount that hides a volume mounted at `/dev` (see [`bundle::dev_volume_has_nodes`]). This runs
+/// while the container's init process waits to be started.
 fn unmount_dev_cover(pid: i32) -> Result<(), ContainerError> {
     let failed = |e: &dyn std::fmt::Display| {
         ContainerError::create(format!("failed to expose the volume at /dev: {e}"))
@@ -394,8 +395,8 @@ pub(crate) fn chown_pipes(spec: &ContainerSpec, user: &User, pipes: &[OwnedFd]) 
     }
 }
 
-/// Creates the console socket on which libcontainer sends the PTY master. It is bound through a directory descriptor,
-/// because its path may exceed the `sockaddr_un` length limit.
+/// Creates the console socket on which libcontainer sends the PTY master. The socket is bound through a directory
+/// descriptor, because its full path may exceed the `sockaddr_un` length limit.
 fn listen_for_console(directory: &Path) -> Result<(UnixListener, PathBuf), ContainerError> {
     let name = format!("console-{}.sock", std::process::id());
     let path = directory.join(&name);
@@ -446,16 +447,17 @@ fn best_error(
     ContainerError::create(format!("unable to start container process: {text}"))
 }
 
-/// Sets the shim's `oom_score_adj` just above the unkillable minimum, because losing the shim loses the container's
-/// exit code. Without `CAP_SYS_RESOURCE`, resets it to 0.
+/// Sets the shim's `oom_score_adj` just above the value that exempts a process from the OOM killer, because the
+/// container's exit code is lost if the shim is killed. Without `CAP_SYS_RESOURCE`, sets the score to 0 instead.
 pub(crate) fn protect_from_oom() {
     if fs::write(OOM_SCORE_FILE, "-998").is_err() {
         let _ = fs::write(OOM_SCORE_FILE, "0");
     }
 }
 
-/// Tries to set this process's `oom_score_adj` and returns the resulting value, which the container can also be given.
-/// Lowering it requires `CAP_SYS_RESOURCE`, which an agent running in a container may lack.
+/// Tries to set this process's `oom_score_adj` to `requested`, and returns the score that is in effect afterwards. The
+/// container can be given the same score. Lowering the score requires `CAP_SYS_RESOURCE`, which an agent running in a
+/// container may lack.
 pub(crate) fn allowed_oom_score(requested: i32) -> i32 {
     if fs::write(OOM_SCORE_FILE, requested.to_string()).is_ok() {
         return requested;

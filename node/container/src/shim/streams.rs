@@ -17,7 +17,8 @@ use crate::exec::TerminalSize;
 use crate::shim::log::{LineSplitter, LogFile};
 use crate::terminal;
 
-/// Maximum output queued for a client before it is disconnected. A slow client must not block the container's output.
+/// Maximum output queued for an attached client. A client that exceeds the limit is disconnected, because a slow client
+/// must not block the container's output.
 const CLIENT_QUEUE_BYTES: usize = 1024 * 1024;
 /// Maximum number of clients attached to one container.
 const MAX_CLIENTS: usize = 16;

@@ -25,8 +25,8 @@ use crate::state::{
 };
 use crate::terminal;
 
-/// Timeout for draining output after the container exits. The output is already in the pipe, so this only expires if a
-/// process outside the cgroup holds the pipe open.
+/// Timeout for draining output after the container exits. The output is already in the pipe, so the timeout only
+/// expires if a process outside the container's cgroup holds the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The conventional exit code of a container whose entrypoint failed to start.
 const START_ERROR_EXIT_CODE: i32 = 128;
@@ -84,8 +84,8 @@ fn serve(directory: &Path, cgroup_root: &str, control: &OwnedFd) -> Result<(), C
     Ok(())
 }
 
-/// Detaches the shim from the agent: it gets its own session and cgroup, resets its signals, and becomes the subreaper
-/// for the container's orphans.
+/// Detaches the shim from the agent. The shim moves to its own session and cgroup, resets its signals, and becomes the
+/// subreaper for the container's orphaned processes.
 fn detach_from_agent(cgroup_root: &str) -> Result<(), ContainerError> {
     let _ = nix::unistd::setsid();
     let _ = std::env::set_current_dir("/");
@@ -113,7 +113,8 @@ fn supervise(
     let init = state.init.pid as i32;
     let (mut outputs, mut input) = open_streams(io, spec);
     let mut clients: Vec<Client> = Vec::new();
-    // The container may have exited before SIGCHLD was blocked.
+    // Check once before polling, because the container may have exited before SIGCHLD was blocked, in which case the
+    // signalfd does not report the exit.
     let mut exited = signals::reap(init);
     while exited.is_none() {
         poll_once(
@@ -192,7 +193,7 @@ fn open_streams(io: ContainerIo, spec: &ContainerSpec) -> (Vec<Output>, Input) {
         }
         ContainerIo::Terminal(master) => {
             let _ = terminal::set_nonblocking(master.as_raw_fd());
-            // Keep the master for resizing, even if the container does not accept input (`stdin: false`).
+            // Keep the PTY master for terminal resizing, even if the container does not accept input (`stdin: false`).
             let input = master.try_clone().ok();
             (
                 vec![Output::stdout(master)],

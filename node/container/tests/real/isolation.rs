@@ -339,7 +339,8 @@ async fn only_requested_devices_are_accessible() {
     let (_, text) = fixture.run(&spec).await;
     assert_eq!(text, ["2"]);
 
-    // CSI drivers mount the host's `/dev`. It must stay unchanged and work for the next container too.
+    // CSI drivers mount the host's `/dev`. Such a mount must leave the host's `/dev` unchanged, and must also work for
+    // the next container.
     let before = std::fs::symlink_metadata("/dev/ptmx").expect("ptmx").ino();
     for id in ["host", "host-again"] {
         let script = "test -c /dev/null && test ! -e /dev/my && echo there";
@@ -367,7 +368,8 @@ async fn only_requested_devices_are_accessible() {
     let after = std::fs::symlink_metadata("/dev/ptmx").expect("ptmx").ino();
     assert_eq!(before, after);
 
-    // A directory exposes all device nodes in it. Duplicate paths are created once, even in a privileged container.
+    // Specifying a directory as a device exposes all device nodes in that directory. A node whose path is listed more
+    // than once is created only once, even in a privileged container.
     let nodes = fixture.directory.join("nodes");
     std::fs::create_dir_all(nodes.join("deep")).expect("directory");
     let created = std::process::Command::new("mknod")

@@ -112,7 +112,7 @@ async fn signals_reach_init_process() {
         matches!(late, Err(ContainerError::NotRunning { .. })),
         "{late:?}"
     );
-    // Rust ignores SIGPIPE. The container's processes must not inherit that.
+    // The Rust runtime sets SIGPIPE to ignored. The container's processes must not inherit that disposition.
     let (_, text) = fixture
         .run(&fixture.spec(
             "pipe",
@@ -293,7 +293,7 @@ async fn exits_are_broadcast() {
     fixture.finish().await;
 }
 
-/// A background child that holds stdout open is killed with the container.
+/// A background child process that holds stdout open is killed when the container exits.
 async fn orphans_do_not_delay_exit() {
     let fixture = Fixture::new().await;
     let sandbox = fixture

@@ -34,7 +34,7 @@ async fn bidirectional_mounts_propagate_both_ways() {
         };
         spec.mounts.push(mount);
     }
-    // The host's mounts may be shared, so create one that is always private.
+    // The host's mounts may have shared propagation, so create a mount that is guaranteed to be private.
     let private = fixture.directory.join("private");
     std::fs::create_dir_all(&private).expect("directory");
     mount_tmpfs(&private);

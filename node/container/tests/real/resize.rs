@@ -64,7 +64,7 @@ async fn limits_change_without_a_restart() {
         (expected(64, 2), expected(64, 2))
     );
     let class = format!("{}/pods/burstable", fixture.cgroup_root);
-    // This includes the fixture's own pod, which has the kernel default of 1024 shares.
+    // The QoS class total includes the fixture's own pod, which has the kernel default of 1024 shares.
     assert_eq!(read_cgroup("cpu", &class, "cpu.shares"), "3072");
     runtime
         .resize("grows", &limits(16, 1))

@@ -29,7 +29,8 @@ struct Reader<'a> {
     lower: &'a Root,
     mounted: &'a [PathBuf],
     files: Files,
-    /// The first path of each hard-linked file, by device and inode. Only that entry carries the content.
+    /// The first path seen for each hard-linked file, keyed by device and inode. Only the layer entry for that path
+    /// carries the file's content.
     links: BTreeMap<(u64, u64), PathBuf>,
 }
 
@@ -59,7 +60,7 @@ impl Reader<'_> {
             Some(found) => {
                 let old = Entry::of(&found.host_path, &found.metadata)?;
                 if has_mount_points && let Some(old) = &old {
-                    // Creating a mount point changed the directory's mtime, so restore it.
+                    // Creating a mount point changed the directory's mtime, so restore the original mtime.
                     entry.modified_s = old.modified_s;
                 }
                 let same_metadata = old.is_some_and(|old| {
@@ -88,7 +89,7 @@ impl Reader<'_> {
         if is_mount_point && lower.is_none() && metadata.len() == 0 {
             return Ok(());
         }
-        // Skip sockets, which belong to processes that have exited.
+        // Skip sockets. The processes that created them have exited.
         let Some(mut entry) = Entry::of(host_path, &metadata)? else {
             return Ok(());
         };
@@ -114,7 +115,8 @@ impl Reader<'_> {
     }
 }
 
-/// Fails if OverlayFS left the content in a lower layer, as it does with `metacopy` or `redirect_dir` enabled.
+/// Fails if OverlayFS left the file's content in a lower layer, which happens when `metacopy` or `redirect_dir` is
+/// enabled.
 fn require_full_copy_up(host_path: &Path) -> io::Result<()> {
     for (attribute, parameter) in [
         ("trusted.overlay.metacopy", "metacopy"),

@@ -10,8 +10,8 @@ use super::pack::{Content, Entry, Files};
 use super::root::{FileInfo, Root};
 use crate::dockerfile::pattern::{self, IgnoreRules};
 
-/// Modification time of implicitly created directories: 1980-01-01, the earliest that ZIP supports, so that tools that
-/// zip them do not fail.
+/// Modification time of implicitly created directories. It is 1980-01-01, the earliest time that the ZIP format
+/// supports, so that tools do not fail when they add these directories to a ZIP archive.
 pub(crate) const DEFAULT_MTIME: u64 = 315_532_800;
 
 /// Ownership of copied files.
@@ -41,7 +41,7 @@ pub(crate) struct Target {
     is_directory: bool,
 }
 
-/// A matched source, with the name that it was referenced by.
+/// A file or directory that matches a source argument, together with the name under which it was matched.
 pub(crate) struct MatchedSource {
     pub name: OsString,
     /// Path within the source tree, with symlinks resolved.
@@ -49,8 +49,8 @@ pub(crate) struct MatchedSource {
     pub found: FileInfo,
 }
 
-/// Maximum number of paths that a pattern may match. Symlinks to a parent directory multiply the matches with every
-/// `*/`.
+/// Maximum number of paths that a pattern may match. If the tree contains symlinks to a parent directory, every `*/` in
+/// the pattern multiplies the number of matches.
 const MAX_MATCHES: usize = 200_000;
 
 /// Returns the files in `from` that match `source`, which may be a glob. Files excluded by `.dockerignore` are skipped.
@@ -121,7 +121,8 @@ fn is_excluded(path: &Path, found: &FileInfo, ignore_rules: &IgnoreRules) -> boo
         && !(found.metadata.is_dir() && ignore_rules.has_exceptions())
 }
 
-/// Suggests a name in the same directory that differs only in case, a common mistake on case-insensitive file systems.
+/// Suggests a name in the same directory that differs from `source` only in case. Using the wrong case is a common
+/// mistake in Dockerfiles written on case-insensitive file systems.
 fn suggest_name(source: &str, from: &Root) -> String {
     let path = Path::new(source.trim_matches('/'));
     let directory = path.parent().unwrap_or(Path::new(""));
@@ -139,7 +140,8 @@ fn suggest_name(source: &str, from: &Root) -> String {
 }
 
 impl Copier<'_> {
-    /// Resolves the destination. If `multiple_sources` is true, it must be a directory and end with a slash.
+    /// Resolves the destination. If `multiple_sources` is true, the destination must be a directory and end with a
+    /// slash.
     pub fn target(
         &self,
         text: &str,
@@ -228,7 +230,7 @@ impl Copier<'_> {
             }
             let destination = target.join(&name);
             if !found.metadata.is_dir() {
-                // Skip sockets of processes that are running in the build context.
+                // Skip sockets that running processes have created in the build context.
                 if !found.metadata.file_type().is_socket() {
                     self.file(&found, &destination)?;
                 }
@@ -323,7 +325,8 @@ impl Copier<'_> {
     }
 }
 
-/// Rejects xz and bzip2 archives, which `ADD` cannot extract here and would otherwise silently copy unchanged.
+/// Rejects xz and bzip2 archives. This builder cannot extract them, so without this check `ADD` would silently copy
+/// them unchanged.
 pub(crate) fn reject_unsupported_compression(file: &Path) -> Result<(), String> {
     let message = |e: io::Error| format!("{}: {e}", file.display());
     let mut start = Vec::new();

@@ -29,7 +29,7 @@ pub(crate) struct Draft {
     pub layers: Vec<Layer>,
     /// Number of layers inherited from the base image.
     base_layers: usize,
-    /// True if this Dockerfile set `CMD`, in which case `ENTRYPOINT` does not reset it.
+    /// True if this Dockerfile set `CMD`, in which case a later `ENTRYPOINT` does not reset `CMD`.
     has_own_command: bool,
 }
 
@@ -63,7 +63,8 @@ impl Draft {
                     .to_owned(),
             );
         }
-        // Discard a history whose length does not match the layers, because its entries would describe the wrong ones.
+        // Discard the history if its number of layer entries does not match the number of layers, because the entries
+        // would describe the wrong layers.
         let history_layers = draft
             .history()
             .iter()
@@ -145,7 +146,7 @@ impl Draft {
     }
 
     /// Applies an instruction that only changes the image config. `expand` substitutes the variables that were defined
-    /// before it.
+    /// before the instruction.
     pub fn configure(
         &mut self,
         kind: &InstructionKind,
@@ -259,8 +260,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Serializes the image config. Its creation time is that of the newest added file, so that builds are
-    /// reproducible.
+    /// Serializes the image config. The image's creation time is set to the modification time of the newest added file,
+    /// so that builds are reproducible.
     pub fn finish(mut self) -> Vec<u8> {
         let newest = self.layers[self.base_layers..]
             .iter()

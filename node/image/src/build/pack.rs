@@ -129,7 +129,8 @@ pub(crate) struct LayerDigests {
     pub digest: String,
 }
 
-/// Returns a digest of the files that ignores modification times, so that two checkouts of the same source match.
+/// Returns a digest of the files. The digest ignores modification times, so that two checkouts of the same source have
+/// the same digest.
 pub(crate) fn digest_of(files: &Files) -> io::Result<String> {
     let mut hasher = Hashing::new(io::sink());
     for (path, entry) in files {

@@ -15,7 +15,8 @@ use crate::dockerfile::{Command, CopyArgs, Instruction, InstructionKind, Source,
 use crate::store::Inner;
 use crate::user::{ResolvedUser, resolve_user};
 
-/// Predefined proxy build arguments. They are passed to every `RUN` without an `ARG` and are not part of the cache key.
+/// Predefined proxy build arguments. They are passed to every `RUN` even if no `ARG` declares them, and they are not
+/// part of the cache key.
 const PROXY_ARGS: [&str; 5] = [
     "HTTP_PROXY",
     "HTTPS_PROXY",
@@ -304,7 +305,7 @@ impl StageBuilder {
         layered
     }
 
-    /// Parses `--chown`. A lone numeric UID is also used as the GID.
+    /// Parses `--chown`. If only a numeric UID is given, it is also used as the GID.
     fn owner(&self, builder: &Builder<'_>, text: &str) -> Result<Owner, String> {
         let user = resolve_user(&builder.directories(&self.draft), text)
             .map_err(|e| format!("--chown={text}: {e}"))?;
@@ -481,7 +482,7 @@ fn clean(path: &Path) -> PathBuf {
     out
 }
 
-/// Runs `work` on a blocking thread, so that signals are still handled.
+/// Runs `work` on a blocking thread, so that the async runtime can still handle signals in the meantime.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {

@@ -19,7 +19,7 @@ impl Instruction {
     }
 }
 
-/// An instruction and its arguments. Variables are not expanded until it is executed.
+/// An instruction and its arguments. Variables are not expanded until the instruction is executed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum InstructionKind {
     From {
@@ -228,7 +228,7 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
 
 fn variable(name: &str) -> Result<String, String> {
     let valid_start = name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_');
-    // Docker allows dots and dashes, which some applications use in their settings.
+    // Docker allows dots and dashes in variable names, and some applications use such names for their settings.
     match valid_start
         && name
             .chars()
@@ -316,8 +316,8 @@ fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, String> {
         .collect()
 }
 
-/// Parses the exec form, a JSON array. Returns `None` for shell form. A malformed array is an error, because it would
-/// otherwise run as a command with that name.
+/// Parses the exec form, which is a JSON array. Returns `None` for the shell form. A malformed array is an error,
+/// because the shell would otherwise try to run the array's text as a command.
 fn json(text: &str) -> Result<Option<Vec<String>>, String> {
     let Some(inner) = text.strip_prefix('[') else {
         return Ok(None);
@@ -356,7 +356,8 @@ fn run(line: &Line, escape: char) -> Result<Command, String> {
             command => Ok(command),
         };
     };
-    // A lone heredoc is the script to run. Heredocs next to a command are passed to the shell.
+    // If the heredoc marker is the only argument, the heredoc is the script to run. If there is also a command, the
+    // heredocs are passed to the shell together with the command.
     if words::split(rest, escape).len() == 1 {
         if first.content.starts_with("#!") {
             let program = first.content.lines().next().unwrap_or_default();

@@ -38,7 +38,7 @@ pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileE
         }
         let mut joined = String::new();
         let mut next = Some(first.trim_start());
-        // Comments and empty lines inside a continued instruction do not end it.
+        // Comments and empty lines inside a continued instruction do not end the instruction.
         while let Some(line) = next {
             match continued(line, escape) {
                 Some(part) => joined.push_str(part),
@@ -135,8 +135,8 @@ fn directives(text: &str) -> Result<char, DockerfileError> {
     Ok('\\')
 }
 
-/// If the line ends with a continuation, returns it without the escape character. A doubled escape character is a
-/// literal.
+/// If the line ends with a line continuation, returns the line without the trailing escape character. A doubled escape
+/// character is a literal, not a continuation.
 fn continued(line: &str, escape: char) -> Option<&str> {
     let part = line.trim_end().strip_suffix(escape)?;
     (!part.ends_with(escape)).then_some(part)

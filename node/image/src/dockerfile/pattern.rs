@@ -92,7 +92,8 @@ pub(super) fn strip(
     longest: bool,
 ) -> Result<String, String> {
     let part = expression(pattern, ".")?;
-    // Use one search instead of trying every split position. `(?U)` makes wildcards non-greedy.
+    // Use one regex search instead of testing every possible prefix or suffix of the value. `(?U)` makes wildcards
+    // non-greedy.
     let search = match (is_prefix, longest) {
         (true, true) => format!("^({part})"),
         (true, false) => format!("(?U)^({part})"),
@@ -107,8 +108,8 @@ pub(super) fn strip(
     })
 }
 
-/// Implements `${value/pattern/other}` and, with `all`, `${value//pattern/other}`. `reserve` can reject each insertion
-/// based on its size.
+/// Implements `${value/pattern/other}` and, if `all` is true, `${value//pattern/other}`. `reserve` is called with the
+/// size of each inserted replacement and can reject it.
 pub(super) fn replace(
     value: &str,
     pattern: &str,

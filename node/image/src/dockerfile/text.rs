@@ -44,7 +44,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, DockerfileError> {
     let units = bytes.chunks(2).map(|pair| match pair {
         [one, other] => unit([*one, *other]),
-        // Map a trailing odd byte to a lone surrogate, so that decoding fails.
+        // A leftover byte at the end of the file is not a complete UTF-16 code unit. Map it to an unpaired surrogate,
+        // so that decoding fails.
         _ => 0xd800,
     });
     let mut text = String::new();

@@ -5,8 +5,8 @@ use super::pattern;
 /// Maximum nesting of expansions such as `${a:-${b:-c}}`. It bounds stack use and is far above real usage.
 const MAX_DEPTH: usize = 50;
 
-/// Maximum bytes that variables may add to one word or heredoc, equal to Linux's limit on one environment variable or
-/// argument. Without it, each `ENV a=$a$a` would double a value without bound.
+/// Maximum number of bytes that variable expansion may add to one word or heredoc. It equals Linux's limit on one
+/// environment variable or argument. Without this limit, repeating `ENV a=$a$a` would grow a value exponentially.
 pub(super) const MAX_EXPANDED_BYTES: usize = 128 * 1024;
 
 /// Splits `text` at unquoted whitespace, preserving quotes and escapes.
@@ -246,7 +246,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Parses `old/new}`. Without a slash, `new` is empty.
+    /// Parses the `old/new}` part of `${name/old/new}`. If there is no slash, `new` is empty.
     fn replacement(&mut self) -> Result<(String, String), String> {
         let rest = &self.characters[self.position..];
         let slash = rest.iter().position(|it| *it == '/');

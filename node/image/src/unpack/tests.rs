@@ -1,4 +1,5 @@
-//! Tests of unpacking valid and malicious layers. They require root for owners, devices and trusted attributes.
+//! Tests of unpacking valid and malicious layers. The tests require root to set file owners, create device nodes and
+//! set `trusted.*` attributes.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -90,7 +91,7 @@ fn file_metadata_is_preserved() {
             h.set_device_major(1).expect("major");
             h.set_device_minor(3).expect("minor");
         })
-        // The parent directories have no entries of their own.
+        // The archive has no entries for this file's parent directories.
         .entry(EntryType::Regular, "a/b/c", "", b"deep");
     assert_eq!(layer.unpack(root).expect("unpack"), 11);
     let file = fs::metadata(root.join("tmp/file")).expect("file");

@@ -23,8 +23,9 @@ impl Drop for Registry {
     }
 }
 
-/// A loopback address other than 127.0.0.1. Outgoing connections use 127.0.0.1 as their source address, so on that
-/// address one of them could take the chosen port before the registry binds it, and be mistaken for the registry.
+/// The registry's address: a loopback address other than 127.0.0.1. Outgoing loopback connections use 127.0.0.1 as
+/// their source address. If the registry used 127.0.0.1 too, an outgoing connection could take the chosen port before
+/// the registry binds it, and the test could mistake that connection for the registry.
 const HOST: &str = "127.0.0.2";
 
 impl Registry {

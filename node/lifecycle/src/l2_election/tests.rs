@@ -102,8 +102,8 @@ impl Network {
         }
     }
 
-    /// Advances the time, with each node polling at its own phase. Stops early when `done` returns true. Returns the
-    /// elapsed time.
+    /// Advances the simulated time. The nodes poll at different offsets within the poll interval. Stops early when
+    /// `done` returns true. Returns the elapsed time.
     fn run_until(&mut self, duration_ms: u64, done: impl Fn(&Network) -> bool) -> u64 {
         let started = self.now_ms;
         while self.now_ms < started + duration_ms && !done(self) {
@@ -143,7 +143,7 @@ fn first_node_announces_and_fails_over_within_a_second() {
         network.nodes[1] = None;
         let elapsed_ms = network.run_until(5_000, |network| network.holds(2));
         assert!(elapsed_ms < 1_200, "{elapsed_ms} ms");
-        // A node that returns takes the address back, and the standby soon releases it.
+        // A failed node that comes back takes over the address again, and the standby soon releases the address.
         network.start(0);
         let elapsed_ms = network.run_until(5_000, |network| network.holds(0));
         assert!(elapsed_ms < 1_000, "{elapsed_ms} ms");
@@ -168,7 +168,8 @@ fn one_owner_remains_after_partition_heals() {
             network.advance(30_000);
             assert!(network.holds(0), "{cut:?}");
             network.partitions.clear();
-            // Without queries, only announcements resolve the conflict, and they are sent once a minute.
+            // If the firewall drops the queries, only announcements can resolve the conflict, and announcements are
+            // sent once a minute.
             network.advance(if firewalled {
                 61_000
             } else {
@@ -194,7 +195,7 @@ fn firewall_does_not_cause_two_owners() {
 #[test]
 fn node_that_cannot_announce_is_skipped() {
     let mut network = Network::new(2);
-    // The first node is running but has no link to announce the address on.
+    // The first node is running but has no network interface on which to announce the address.
     network.nodes[0] = Some(Election::default());
     let elapsed_ms = network.run_until(20_000, |network| network.holds(1));
     assert!(elapsed_ms < 5_000, "{elapsed_ms} ms");

@@ -1,7 +1,7 @@
 //! SELinux labels for a container and its files: the policy's defaults, overridden by `seLinuxOptions`.
 //!
-//! All containers share one type. Pods are isolated by their MCS level, since a process can access a file only if it
-//! has all of the file's categories.
+//! All containers have the same SELinux type. Pods are isolated from each other by their Multi-Category Security (MCS)
+//! level, because a process can access a file only if the process has all of the file's categories.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,10 +11,11 @@ use sha2::{Digest, Sha256};
 
 use crate::spec::containers;
 
-/// The number of MCS categories in the distributions' policies.
+/// The number of MCS categories in the SELinux policies of Linux distributions.
 const CATEGORIES: u32 = 1024;
 
-/// The two categories of a pod's MCS level, in ascending order. No pair dominates a different pair.
+/// The two categories of a pod's MCS level, in ascending order. A pair never contains all categories of a different
+/// pair, so a pod cannot access the files of a pod with a different pair.
 pub type Categories = [u32; 2];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,8 +132,8 @@ impl Policy {
         };
         let context = container.security_context.as_ref();
         let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
-        // SELinux policies deny containers the access that `hostPID` and `hostIPC` request, so such a container runs
-        // unconfined unless it sets `seLinuxOptions`.
+        // SELinux policies deny containers the access that `hostPID` and `hostIPC` request. A container in a pod with
+        // either setting therefore runs unconfined, unless it has `seLinuxOptions`.
         let shares_host_namespace = pod
             .spec
             .as_ref()
@@ -144,8 +145,9 @@ impl Policy {
         })
     }
 
-    /// Returns the label for files that several containers share: their common label, without categories if their
-    /// levels differ. Returns `None` if none of them is confined.
+    /// Returns the label for files that several containers share. This is the containers' common file label, with the
+    /// categories removed if the containers have different MCS levels. Returns `None` if none of the containers is
+    /// confined.
     pub fn shared_label(
         &self,
         pod: &Pod,
@@ -178,7 +180,8 @@ fn pod_options(pod: &Pod) -> Option<&SELinuxOptions> {
     context.se_linux_options.as_ref()
 }
 
-/// Returns the container's `seLinuxOptions`, or else the pod's. Returns `None` if they are empty.
+/// Returns the container's `seLinuxOptions`, or the pod's options if the container has none. Returns `None` if the
+/// options are empty.
 pub fn options<'a>(pod: &'a Pod, container: &'a Container) -> Option<&'a SELinuxOptions> {
     let own = container.security_context.as_ref();
     let own = own.and_then(|context| context.se_linux_options.as_ref());
@@ -199,8 +202,8 @@ pub fn explicit_categories(pod: &Pod) -> BTreeSet<Categories> {
     explicit.chain(pod_options(pod)).filter_map(pair).collect()
 }
 
-/// Returns an unused category pair. The choice depends on the pod UID, so that a new pod is unlikely to get a deleted
-/// pod's categories, and with them access to its files.
+/// Returns an unused category pair. The choice depends on the pod UID, so that a new pod is unlikely to get the
+/// categories of a deleted pod. Those categories would give the new pod access to the deleted pod's files.
 pub fn free_categories(uid: &str, in_use: &BTreeSet<Categories>) -> Option<Categories> {
     let digest = Sha256::digest(uid.as_bytes());
     let first = u32::from_be_bytes([0, digest[0], digest[1], digest[2]]);

@@ -1,4 +1,5 @@
-//! Tests of device plugin allocation, which precedes all other pod setup and lasts until the last container exits.
+//! Tests of device plugin allocation. Devices are allocated before all other pod setup and are held until the last
+//! container exits.
 
 use super::harness::{Harness, pod};
 use crate::devices::{DeviceIds, DeviceRequest, Health, Ledger, is_extended, requested};
@@ -92,7 +93,7 @@ fn failed_allocation_rejects_pod_with_kubelet_message() {
 fn devices_are_reallocated_after_restart() {
     let mut harness = requesting("1");
     harness.step();
-    // The agent restarts before the allocation is reported, so the new agent repeats it.
+    // The agent restarts before the allocation is reported, so the new agent repeats the allocation.
     harness.runtime.adopt(|_, _| false);
     assert_eq!(harness.actions(), ["AllocateDevices"]);
     harness.report(Report::DevicesAllocated(health(Health::Healthy)));

@@ -193,7 +193,7 @@ impl Harness {
         self.step();
     }
 
-    /// Completes image pulls and starts until all containers that should run are running.
+    /// Completes pending image pulls and container starts until every container that should run is running.
     pub fn settle(&mut self, mut each: impl FnMut(&Harness)) {
         for _ in 0..100 {
             self.step();

@@ -372,8 +372,8 @@ fn second_deletion_shortens_grace_period() {
     );
 }
 
-/// Time passes between the plan that stops a container and the plan that signals it. That must not shorten the grace
-/// period.
+/// Time passes between the plan that marks a container as stopping and the plan that sends the stop signal. This delay
+/// must not shorten the grace period.
 #[test]
 fn late_signal_keeps_full_grace_period() {
     let mut harness = Harness::running(pod(json!({

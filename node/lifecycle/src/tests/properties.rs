@@ -95,7 +95,8 @@ fn check_and_begin(
                         (past.last(), actual.exited_at.get(container))
                     {
                         let waited = now.duration_since(*ended).as_secs();
-                        // The second of two quick restarts must have waited for the backoff.
+                        // If a container restarts twice in quick succession, the second restart must have waited for
+                        // the backoff.
                         if past.len() >= 2 && *attempt >= 2 {
                             let (before_start, before_end) = past[past.len() - 2];
                             let quick = before_end.is_some_and(|end| {
@@ -293,7 +294,7 @@ proptest! {
                 Step::Restart => {
                     let kept = serde_json::to_string(&runtime).unwrap();
                     runtime = serde_json::from_str(&kept).unwrap();
-                    // Actions in progress are lost with the agent.
+                    // The actions in progress are lost when the agent is killed.
                     truth.in_flight.clear();
                     let live = truth.live.clone();
                     runtime.adopt(|name, attempt| live.get(name) == Some(&attempt));

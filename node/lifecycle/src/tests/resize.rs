@@ -11,7 +11,7 @@ fn requesting(cpu: &str, memory: &str) -> Value {
     json!({"requests": {"cpu": cpu, "memory": memory}, "limits": {"memory": memory}})
 }
 
-/// Returns a running pod whose first container needs a restart to change its memory.
+/// Returns a running pod whose first container must restart when its memory is resized.
 fn resizable_pod() -> Harness {
     let pod = pod(json!({"containers": [
         {"name": "a", "image": "x", "resources": requesting("1", "1Gi"),
@@ -100,7 +100,7 @@ fn resize_policy_restarts_container() {
     let mut harness = resizable_pod();
     harness.request_resize(0, requesting("1", "2Gi"));
     harness.evaluate_resize(None);
-    // The pod cgroup is enlarged to fit both sizes before anything else happens.
+    // Before anything else happens, the pod cgroup is enlarged to fit both the old and the new resources.
     assert_eq!(
         harness.actions(),
         [

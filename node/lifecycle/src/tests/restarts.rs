@@ -88,7 +88,8 @@ fn changed_image_is_pulled_immediately() {
             message: String::new(),
         },
     });
-    // Change the image after a failed pull, then after a successful pull whose container has not started.
+    // Change the image twice: first after a failed pull, and then after a successful pull but before the container has
+    // started.
     for image in ["y", "z"] {
         harness.pod.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
         assert_eq!(

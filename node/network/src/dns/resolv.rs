@@ -1,4 +1,4 @@
-//! Parses the node's `resolv.conf` and generates those of pods.
+//! Parses the node's `resolv.conf` and generates the `resolv.conf` files of pods.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -168,7 +168,8 @@ fn parse(text: &str) -> DnsConfig {
     config
 }
 
-/// Returns the nameservers of a `resolv.conf`, excluding this server's address, which would cause a forwarding loop.
+/// Returns the nameservers of a `resolv.conf`. The cluster DNS server's own address is excluded, because forwarding to
+/// it would create a loop.
 pub fn upstreams(resolv_conf: &str, server_address: impl Into<IpAddr>) -> Vec<SocketAddr> {
     let server_address = server_address.into();
     parse(resolv_conf)

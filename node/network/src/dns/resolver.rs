@@ -55,8 +55,8 @@ enum Lookup<'a> {
     Version,
 }
 
-/// Resolves a query. `rotation` rotates the addresses of headless Services, so that clients that use the first one are
-/// spread across all.
+/// Resolves a query. `rotation` rotates the order of a headless Service's addresses, so that clients that always use
+/// the first address are spread across all endpoints.
 pub(super) fn resolve(
     snapshot: &Snapshot,
     name: &Name,
@@ -433,7 +433,7 @@ fn soa_record(snapshot: &Snapshot) -> Option<Record> {
     let domain = name_in_domain(snapshot, std::iter::empty())?;
     let server = name_in_domain(snapshot, ["ns", "dns"].into_iter())?;
     let owner = name_in_domain(snapshot, std::iter::once("hostmaster"))?;
-    // The serial is constant, because the zone is never transferred.
+    // The SOA serial number is constant, because zone transfers are not supported.
     let start = SOA::new(server, owner, 1, 7200, 1800, 86400, TTL_SECONDS);
     Some(Record::from_rdata(domain, TTL_SECONDS, RData::SOA(start)))
 }

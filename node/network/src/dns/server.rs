@@ -30,7 +30,7 @@ pub const SERVER_ADDRESS_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd74, 0x7269, 0x7265, 
 
 /// Maximum concurrent forwarded queries. Each uses a socket and up to 64 KiB. Further queries get SERVFAIL.
 const MAX_FORWARDED: usize = 256;
-/// Maximum concurrent TCP connections. Further ones wait in the listen backlog.
+/// Maximum number of concurrent TCP connections. Additional connections wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
 /// Idle timeout of TCP connections.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,8 +39,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_UDP_BYTES: usize = 1232;
 /// Maximum UDP response size without EDNS (RFC 1035).
 const PLAIN_UDP_BYTES: usize = 512;
-/// Size of the receive buffer for UDP queries, more than any name with EDNS options needs. Longer datagrams are
-/// truncated.
+/// Size of the receive buffer for UDP queries. It is large enough for a query with the longest name plus EDNS options.
+/// Longer datagrams are truncated.
 const MAX_QUERY_BYTES: usize = 4096;
 
 #[derive(Debug, thiserror::Error)]
@@ -61,8 +61,8 @@ pub struct ServerConfig {
     pub upstreams: Vec<SocketAddr>,
 }
 
-/// Adds the listen address to the loopback interface, if it is not already there. It has host scope, so it is never
-/// chosen as the source of other packets.
+/// Adds the listen address to the loopback interface, if it is not already there. The address has host scope, so the
+/// kernel never chooses it as the source address for other traffic.
 pub fn claim_address(address: impl Into<IpAddr>) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     let loopback = netlink.link("lo")?;
@@ -156,14 +156,15 @@ impl Drop for Server {
 }
 
 async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
-    // Owns the tasks of forwarded queries, so that they are aborted with the server.
+    // This set owns the tasks that handle forwarded queries, so that the tasks are aborted when the server stops.
     let mut waiting = JoinSet::new();
     let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
         let (length, client) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                // Usually an ICMP error for an earlier response to a client that has closed its socket.
+                // The usual cause is an ICMP error, triggered by an earlier response to a client that had already
+                // closed its socket.
                 tracing::debug!(%error, "failed to receive a DNS datagram");
                 continue;
             }
@@ -341,7 +342,7 @@ fn authoritative_response(request: &DnsRequest, reply: Reply) -> Message {
     response
 }
 
-/// Forwards a query upstream. `udp_bytes` is the client's size limit if it uses UDP.
+/// Forwards a query upstream. `udp_bytes` is the client's response size limit, if the client uses UDP.
 async fn forward(shared: &Shared, request: DnsRequest, udp_bytes: Option<usize>) -> Vec<u8> {
     let limit = udp_bytes.unwrap_or(usize::from(u16::MAX));
     let failed =
@@ -427,7 +428,8 @@ fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
     message.metadata.truncation = true;
     let answers = std::mem::take(&mut message.answers);
     let mut best = encode(&message.truncate());
-    // Because of name compression, the size is only known after encoding, so use binary search.
+    // Use binary search to find how many answers fit. Because of name compression, a message's size is only known after
+    // it is encoded.
     let (mut fitting, mut too_many) = (0, answers.len());
     while fitting + 1 < too_many {
         let count = fitting.midpoint(too_many);

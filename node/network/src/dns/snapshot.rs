@@ -133,8 +133,9 @@ impl Snapshot {
         self.services.contains_key(namespace)
     }
 
-    /// Returns the PTR names of an address. A pod can be in several headless Services: names with an explicit hostname
-    /// are preferred, and all generated names are returned otherwise.
+    /// Returns the PTR names of an address. An address can have several names, because a pod can be in several headless
+    /// Services. If any names come from an explicit hostname, only those names are returned. Otherwise all generated
+    /// names are returned.
     pub(super) fn names_of(&self, address: IpAddr) -> Option<&[Vec<String>]> {
         let names = self.names.get(&address)?;
         Some(match names.explicit.is_empty() {

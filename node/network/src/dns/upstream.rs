@@ -14,8 +14,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum size of a DNS message.
 const MAX_MESSAGE_BYTES: usize = 65_535;
 
-/// Sends the encoded `query` to each upstream in order and returns the first response, which has the query's ID.
-/// Returns `None` if none responds in time.
+/// Sends the encoded `query` to each upstream in order and returns the first response. The response has the same ID as
+/// the query. Returns `None` if no upstream responds in time.
 pub(super) async fn exchange(
     upstreams: &[SocketAddr],
     query: &[u8],

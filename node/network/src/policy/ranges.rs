@@ -39,7 +39,7 @@ pub(super) fn without(range: Range, others: Vec<Range>) -> Vec<Range> {
 mod tests {
     use super::*;
 
-    /// Returns all ranges between values near 0 and near `u128::MAX`.
+    /// Returns every range whose first and last values are taken from a few numbers near 0 and near `u128::MAX`.
     fn boundary_ranges() -> Vec<Range> {
         let near = [0, 1, 2, 3, u128::MAX - 2, u128::MAX - 1, u128::MAX];
         let pairs = near.iter().flat_map(|a| near.iter().map(|b| (*a, *b)));

@@ -12,7 +12,8 @@ use crate::{Address, Cidr, Protocol};
 /// The table's name, in the `ip` and `ip6` families. Scripts are written for `ip` and translated for IPv6.
 pub(super) const TABLE: &str = "trireme_policies";
 
-/// Deletes the table. It is declared first so that the deletion succeeds if it does not exist.
+/// The script that deletes the table. It declares the table first, so that the deletion also succeeds if the table did
+/// not exist.
 pub(super) const REMOVE: &str = "table ip trireme_policies\ndelete table ip trireme_policies\n";
 
 /// The `ct state` bits for `established` and `related`, from `linux/netfilter/nf_conntrack_common.h`.
@@ -137,7 +138,8 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     for (number, chain) in policies.chains.iter().enumerate() {
         write_policy_chain(&mut text, number, chain);
     }
-    // Drop spoofed source addresses, which would otherwise be evaluated against another pod's policies, or none.
+    // Drop packets with a spoofed source address. Otherwise they would be evaluated against another pod's policies, or
+    // against no policy at all.
     let _ = write!(
         text,
         "\tchain leaving {{
@@ -185,7 +187,8 @@ fn write_policy_chain<A: Address>(text: &mut String, number: usize, chain: &Poli
     }
 }
 
-/// Returns alternative nft matches for the peers. An empty string matches everything.
+/// Returns the nft match expressions for the peers. A packet is accepted if any one expression matches. An empty string
+/// matches everything.
 fn peers_text<A: Address>(peers: Option<&Peers<A>>, field: &str) -> Vec<String> {
     let Some(peers) = peers else {
         return vec![String::new()];
@@ -212,7 +215,8 @@ fn peers_text<A: Address>(peers: Option<&Peers<A>>, field: &str) -> Vec<String> 
     found
 }
 
-/// Returns alternative nft matches for the ports. An empty string matches everything.
+/// Returns the nft match expressions for the ports. A packet is accepted if any one expression matches. An empty string
+/// matches everything.
 fn ports_text<A>(allow_rule: &AllowRule<A>) -> Vec<String> {
     let Some(ports) = &allow_rule.ports else {
         return vec![String::new()];

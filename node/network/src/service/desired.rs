@@ -7,7 +7,8 @@ use super::table::{Chain, Clients, Lookup, Selection};
 use super::{Affinity, Endpoint, Protocol, ServiceRule};
 use crate::{Address, Cidr};
 
-/// A Service frontend: a specific address and port or, without an address, a node port on all of the node's addresses.
+/// A Service frontend: a specific address and port. A frontend without an address is a node port, which is served on
+/// all of the node's addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Frontend<A> {
     pub address: Option<A>,
@@ -41,7 +42,7 @@ pub(super) enum Key<A> {
     Hairpin(A),
     /// A node port that is also served on the loopback address.
     Loopback(Protocol, u16),
-    /// An address that is used only by Services, so traffic to any other port is rejected.
+    /// An address that is used only by Services. Traffic to a port that no Service exposes on this address is rejected.
     ServiceOnly(A),
 }
 
@@ -124,9 +125,10 @@ struct Choice<'a, A> {
 }
 
 impl<A: Address> Desired<A> {
-    /// Computes the desired state. If two rules claim the same address and port, the rule that the address was
-    /// allocated to (as a cluster IP or load balancer IP) wins, otherwise the earlier rule. This keeps a user from
-    /// intercepting another Service's traffic by listing its address in `externalIPs` (CVE-2020-8554).
+    /// Computes the desired state. If two Service rules claim the same address and port, the winner is the rule that
+    /// has the address as its cluster IP or load balancer IP. If that does not decide it, the earlier rule wins. This
+    /// precedence keeps a user from intercepting another Service's traffic by listing that Service's address in
+    /// `externalIPs` (CVE-2020-8554).
     pub fn new(rules: Vec<Arc<ServiceRule<A>>>) -> Desired<A> {
         let mut desired = Desired {
             rules: Vec::new(),
@@ -155,7 +157,8 @@ impl<A: Address> Desired<A> {
                 Affinity::ClientIp { timeout_s } => Selection::Sticky { timeout_s },
             },
             clients: Clients::All,
-            // As in kube-proxy, reject if the Service has no endpoints at all, but drop if it only lacks local ones.
+            // As in kube-proxy, reject the traffic if the Service has no endpoints at all, but drop the traffic if the
+            // Service only lacks local endpoints.
             no_endpoints: if all.is_empty() {
                 Chain::Reject
             } else {
@@ -164,8 +167,8 @@ impl<A: Address> Desired<A> {
         };
         let (candidates, clients) = match (rule.external_local, local.as_slice()) {
             (false, _) => (all, Clients::Masqueraded),
-            // Traffic from this node and its pods does not pass through a load balancer that could pick another node,
-            // so send it to remote endpoints.
+            // This node has no local endpoints. Traffic from this node and its pods does not pass through a load
+            // balancer that could pick another node, so send that traffic to remote endpoints.
             (true, []) => (all, Clients::NodeLocal),
             (true, local) => (local, Clients::All),
         };
@@ -282,11 +285,12 @@ pub(super) fn members<A: Address>(rule: &ServiceRule<A>) -> impl Iterator<Item =
 /// on all bits of the input.
 const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
-/// Returns the affinity mark of an endpoint. It does not depend on the other endpoints.
+/// Returns the session affinity mark of an endpoint. The mark does not depend on the Service's other endpoints.
 fn mark<A: Address>(address: A, port: u16) -> u32 {
     let mut number = address.number();
     if A::BITS > 32 {
-        // If two endpoints' marks collide, they share their clients.
+        // Hash the IPv6 address down to 32 bits. If the marks of two endpoints collide, session affinity cannot
+        // distinguish the clients of those two endpoints.
         number = number.wrapping_mul(HASH_MULTIPLIER) >> 96;
     }
     number as u32 ^ (u32::from(port) << 16)

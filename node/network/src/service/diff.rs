@@ -1,4 +1,5 @@
-//! Incremental updates of the desired state. If a few of thousands of rules change, only their elements are recomputed.
+//! Incremental updates of the desired state. If only a few out of thousands of Service rules change, only the map
+//! elements of the changed rules are recomputed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,8 +52,9 @@ impl<A: Address> Desired<A> {
         difference
     }
 
-    /// Computes the difference from only the span between the first and last changed rule. Returns `None` if a full
-    /// recomputation is needed, for example because those rules conflict with others.
+    /// Computes the difference by looking only at the range of rules from the first changed rule to the last changed
+    /// rule. Returns `None` if a full recomputation is needed, for example because a rule in that range conflicts with
+    /// a rule outside it.
     fn partial_diff(&self, rules: &[Arc<ServiceRule<A>>]) -> Option<Difference<A>> {
         let pairs = self.rules.iter().zip(rules);
         let first = pairs.take_while(|(old, new)| old == new).count();
@@ -63,7 +65,8 @@ impl<A: Address> Desired<A> {
 
         let exists = |key: &Key<A>| self.elements.contains_key(key);
         let belongs_to_other_rule = |key: &Key<A>| exists(key) && !old.elements.contains_key(key);
-        // A host port on a Service's address stores its endpoints under the same keys as the Service.
+        // Check both kinds of key, because a host port that uses a Service's address stores its endpoints under the
+        // same keys as that Service.
         let is_contested = |key: &Key<A>| match *key {
             Key::Frontend(front) | Key::HostPort(front) => {
                 belongs_to_other_rule(&Key::Frontend(front))
@@ -114,7 +117,7 @@ mod tests {
             ((self.0 >> 33) % u64::from(bound)) as u8
         }
 
-        /// Returns a random address with probability `1 / times`, and otherwise none.
+        /// Returns a list that contains one random address with probability `1 / times`, and is otherwise empty.
         fn maybe_address(&mut self, times: u8, third: u8) -> Vec<Ipv4Addr> {
             let address = Ipv4Addr::new(10, 0, third, self.below(6));
             Vec::from_iter((self.below(times) == 0).then_some(address))

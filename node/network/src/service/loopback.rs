@@ -1,5 +1,6 @@
-//! Host ports on 127.0.0.1. The kernel drops loopback addresses on a pod's veth unless `route_localnet` is set there.
-//! The table's `from_elsewhere` chain still blocks loopback addresses in packets from other interfaces.
+//! Host ports on 127.0.0.1. The kernel drops packets with a loopback address on a pod's veth unless `route_localnet` is
+//! set for that veth. The Service table's `from_elsewhere` chain still blocks packets with a loopback address that
+//! arrive from other interfaces.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;

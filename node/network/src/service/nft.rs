@@ -15,7 +15,8 @@ pub(crate) fn apply(subject: &'static str, script: &str) -> Result<(), NetworkEr
         .stderr(Stdio::piped())
         .spawn()
         .map_err(missing)?;
-    // nft reads all of its input before it writes any output, so writing first cannot deadlock.
+    // nft reads all of its input before it writes any output, so writing the whole script before reading the output
+    // cannot deadlock.
     let written = match child.stdin.take() {
         Some(mut stdin) => stdin.write_all(script.as_bytes()),
         None => Ok(()),

@@ -14,7 +14,8 @@ use crate::{Address, Cidr, return_path};
 /// The table's name, in the `ip` and `ip6` families. Scripts are written for `ip` and translated for IPv6.
 pub(super) const TABLE: &str = "trireme";
 
-/// Deletes the table. It is declared first so that the deletion succeeds if it does not exist.
+/// The script that deletes the table. It declares the table first, so that the deletion also succeeds if the table did
+/// not exist.
 pub(super) const REMOVE: &str = "table ip trireme\ndelete table ip trireme\n";
 
 /// The packet mark bit that requests SNAT to the node's address, so that replies return through this node.
@@ -22,7 +23,8 @@ const MASQUERADE_MARK: &str = "0x4000";
 
 /// Name of the session affinity map, in which the chains record each client's last endpoint with a timeout.
 pub(super) const AFFINITY: &str = "affinity";
-/// Maximum number of session affinity entries (6 MiB). Further clients are load-balanced without affinity.
+/// Maximum number of session affinity entries (6 MiB). When the map is full, new clients are load-balanced without
+/// affinity.
 const MAX_AFFINITY_ENTRIES: u32 = 65_536;
 /// The key that identifies a client of a Service in the affinity map.
 const CLIENT: &str = "ip saddr . ip daddr . meta l4proto . th dport";
@@ -39,7 +41,8 @@ pub(super) enum Lookup {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Selection {
     Random,
-    /// Session affinity: the client's previous endpoint if it connected within the timeout, and otherwise a random one.
+    /// Session affinity: selects the client's previous endpoint if the client last connected within the timeout, and
+    /// otherwise a random endpoint.
     Sticky {
         timeout_s: u32,
     },
@@ -136,7 +139,7 @@ impl Chain {
                         "{first}{mark}dnat ip to {front} . numgen random mod {count} map @{endpoints}"
                     );
                 };
-                // A rule stops at a failed map lookup, and evaluation continues with the next rule.
+                // If a map lookup fails, nftables skips the rest of that rule and continues with the next rule.
                 let keep =
                     format!("update @{AFFINITY} {{ {CLIENT} timeout {timeout_s}s : ct mark }}");
                 let dnat = format!("dnat ip to {front} . ct mark map @{marked}");
@@ -144,7 +147,7 @@ impl Chain {
                 let number = format!("numgen random mod {count}");
                 let rules = [
                     format!("{first}{mark}ct mark set {CLIENT} map @{AFFINITY} {keep} {dnat}"),
-                    // The client's previous endpoint was removed, so delete its entry.
+                    // The client's previous endpoint was removed, so delete the client's affinity entry.
                     format!("delete @{AFFINITY} {{ {CLIENT} : ct mark }}"),
                     format!("{mark}ct mark set {front} . {number} map @{draws} {keep} {dnat}"),
                     // Fallback if the affinity map is full.
@@ -156,20 +159,21 @@ impl Chain {
     }
 }
 
-/// The set of load-balancing chains: for each kind of chain, the highest endpoint count that has one.
+/// The set of load-balancing chains. Each kind of chain exists once per endpoint count, up to a maximum count. This
+/// struct stores that maximum for each kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Chains {
     ceilings: BTreeMap<(Lookup, Selection, Clients), u32>,
 }
 
-/// Minimum endpoint count for which chains are created in advance. Few Services have more endpoints, and sixteen chains
-/// per kind cost no measurable time. Chains for session affinity and for node-local clients are only created when a
-/// Service needs them.
+/// Chains are created in advance for at least every endpoint count up to this value. Few Services have more endpoints,
+/// and creating sixteen chains of each kind takes no measurable time. Chains for session affinity and for node-local
+/// clients are only created when a Service needs them.
 const MIN_CEILING: u32 = 16;
 
 impl Chains {
-    /// Returns the chains for `needed`, with headroom, so that the table is only rebuilt when a Service's endpoint
-    /// count doubles.
+    /// Returns a set of chains that includes all chains in `needed`. The set also has spare chains for higher endpoint
+    /// counts, so that the table is only rebuilt when a Service's endpoint count doubles.
     pub fn for_all(needed: impl IntoIterator<Item = Chain>) -> Chains {
         let mut ceilings = BTreeMap::new();
         for lookup in [Lookup::Address, Lookup::NodePort] {
@@ -333,20 +337,20 @@ pub(super) fn script<A: Address>(
         false => "prerouting priority -90",
     };
     let marked = format!("meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK}");
-    // If the node's address is in the pod CIDR, only cluster nodes can route back to it, so masquerade other
-    // destinations.
+    // If the node's address is in the pod CIDR, only cluster nodes have a route back to that address. For destinations
+    // outside the cluster CIDR, masquerade instead of SNATing to the node's address.
     let outside_cluster = match pod_cidr.contains(*node_ip) {
         true => format!("\t\t{marked} ip daddr != {cluster_cidr} masquerade\n"),
         false => String::new(),
     };
     let return_mark = format!("meta mark set meta mark | {:#x}", return_path::MARK);
-    // Match packets that enter the tunnel with another source address. The peer routes replies through the tunnel only
-    // for pod addresses and this node's primary address.
+    // Match packets that enter the tunnel with a source address that is neither a pod address nor this node's primary
+    // address. The peer routes replies through the tunnel only for those two kinds of address.
     let unroutable_source =
         format!("oifname \"{VXLAN_INTERFACE}\" ip saddr != {cluster_cidr} ip saddr != {node_ip}");
-    // The chain `pod_leaks` drops packets that would leave the cluster network with a pod address. There are two
-    // causes: packets that conntrack considers invalid bypass NAT, and packets for a deleted pod follow the default
-    // route.
+    // The `pod_leaks` chain drops packets that would leave the cluster network with a pod address. Such leaks have two
+    // causes. Packets that conntrack considers invalid bypass NAT, and packets addressed to a deleted pod follow the
+    // default route.
     let _ = write!(
         script,
         "\tchain dispatch {{
@@ -414,8 +418,8 @@ pub(super) fn script<A: Address>(
     A::translate_rules(script)
 }
 
-/// Replaces the IPv6 affinity key with two hashes of it, because nft 1.0 limits the keys of dynamically added elements
-/// to 16 bytes. Clients for which both hashes collide share an endpoint.
+/// Replaces the IPv6 affinity key with two hashes of the key, because nft 1.0 limits the keys of dynamically added
+/// elements to 16 bytes. If both hashes collide for two clients, those clients share an endpoint.
 fn hash_affinity_keys(script: &str) -> String {
     let hash = |seed: u8| format!("jhash {CLIENT} mod {} seed {seed}", u32::MAX);
     script
@@ -423,10 +427,10 @@ fn hash_affinity_keys(script: &str) -> String {
         .replace(CLIENT_TYPE, "typeof @nh,64,32 . @nh,96,32 : ct mark")
 }
 
-/// Writes the sets for `loadBalancerSourceRanges` and returns the rules that drop all other sources.
+/// Writes the sets for `loadBalancerSourceRanges` and returns the rules that drop traffic from all other sources.
 ///
-/// Each protocol has its own sets. In an interval key, nft 1.0 would byte-swap the one-byte protocol field, which newer
-/// kernels reject.
+/// Each protocol has its own sets, so that the protocol is not part of the set key. In the key of an interval set, nft
+/// 1.0 would byte-swap the one-byte protocol field, and newer kernels reject the result.
 fn write_source_filters<A: Address>(
     script: &mut String,
     source_filters: &[SourceFilter<A>],

@@ -84,7 +84,8 @@ impl Lab {
         self.node_in(name, namespace, cidr(address).address())
     }
 
-    /// Creates an IPv6-only node on its own new bridge, whose address is the node's gateway.
+    /// Creates an IPv6-only node that is attached to a new bridge of its own. The bridge's address is the node's
+    /// gateway.
     pub fn node_of_ipv6(
         &mut self,
         bridge: &str,

@@ -11,7 +11,7 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 use super::*;
 use crate::BackendError;
 
-/// More messages of [`CHUNK_BYTES`] than a connection's queue holds.
+/// A number of messages, each of [`CHUNK_BYTES`], that is large enough to overflow a connection's queue.
 const FLOOD_MESSAGES: usize = 64;
 
 struct Pod(Mutex<BTreeMap<u16, DuplexStream>>);
@@ -24,7 +24,8 @@ impl PortForwardBackend for Pod {
     }
 }
 
-/// Starts a session to `N` ports and sends `messages` to the first. Returns the client and the pod's ends.
+/// Starts a session to `N` ports and sends `messages` messages to the first port. Returns the client and the pod's end
+/// of each connection.
 async fn session<const N: usize>(
     messages: usize,
 ) -> (WebSocketStream<DuplexStream>, [DuplexStream; N]) {
@@ -46,7 +47,7 @@ async fn session<const N: usize>(
     ));
     let mut client = WebSocketStream::from_raw_socket(client, Role::Client, None).await;
     for _ in 0..messages {
-        // The first byte is the channel: 0 is the first port's data.
+        // The first byte is the channel number. Channel 0 is the data channel of the first port.
         let message = Message::binary(vec![0; 1 + CHUNK_BYTES]);
         client.send(message).await.unwrap();
     }

@@ -21,10 +21,10 @@ use super::frame::{
 use super::header::{Decoder, Encoder};
 use super::stream::{INITIAL_WINDOW_BYTES, SendState, Stream, StreamSender, Window};
 
-/// Maximum concurrent streams. Port forwarding uses two per connection, and a browser rarely opens more than a few
-/// dozen connections.
+/// Maximum number of concurrent streams. Port forwarding uses two streams per forwarded connection, and a browser
+/// rarely opens more than a few dozen connections.
 const MAX_STREAMS: usize = 512;
-/// Maximum size of a control frame. Real ones carry at most a few hundred bytes of headers.
+/// Maximum size of a control frame. In practice, a control frame carries at most a few hundred bytes of headers.
 const MAX_CONTROL_BYTES: usize = 64 * 1024;
 /// Data frames can be up to 16 MiB, so they are delivered in chunks of this size.
 const CHUNK_BYTES: usize = 32 * 1024;
@@ -52,7 +52,7 @@ struct Entry {
 type Streams = Arc<Mutex<BTreeMap<u32, Entry>>>;
 
 fn lock(streams: &Streams) -> MutexGuard<'_, BTreeMap<u32, Entry>> {
-    // Ignore poisoning, because no holder can panic in the middle of an update.
+    // Ignore poisoning, because no code that holds the lock can panic in the middle of an update.
     streams.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -184,7 +184,8 @@ async fn flow_control_starts_with_first_window_update() {
     client.open(1, "stdout").await;
     let stream = accept(&mut connection).await;
     assert_eq!(client.receive().await, Received::Reply(1));
-    // Send far more than the initial window, which is ignored until the peer uses flow control.
+    // Send far more data than the initial window allows. The server ignores the window until the peer uses flow
+    // control.
     for _ in 0..4 {
         stream
             .sender
@@ -193,8 +194,8 @@ async fn flow_control_starts_with_first_window_update() {
             .unwrap();
         assert!(matches!(client.receive().await, Received::Data(1, ..)));
     }
-    // The first window update enables flow control, which also counts the data already sent. The stream's window is now
-    // 1 byte above -64 KiB, so sending blocks.
+    // The first window update enables flow control, and the data already sent counts against the window. The stream's
+    // window is now 64 KiB - 128 KiB + 1 byte, which is negative, so sending blocks.
     client.numbers(WINDOW_UPDATE, &[1, 1]).await;
     client.numbers(PING, &[1]).await;
     assert_eq!(client.receive().await, Received::Ping(1));

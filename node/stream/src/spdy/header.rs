@@ -1,5 +1,5 @@
-//! SPDY header blocks: name-value pairs, compressed with one zlib stream per direction that uses a predefined
-//! dictionary.
+//! SPDY header blocks, which contain name-value pairs. All blocks in one direction are compressed as a single zlib
+//! stream with a predefined dictionary.
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 

@@ -111,7 +111,8 @@ impl StreamSender {
         let _ = self.put(Frame::Reply { stream: self.id }).await;
     }
 
-    /// Sends data, waiting for space in the frame queue and, if the peer uses flow control, for the windows.
+    /// Sends data. Waits for space in the frame queue. If the peer uses flow control, also waits until the stream
+    /// window and the connection window are open.
     pub async fn send(&self, bytes: Bytes) -> Result<(), StreamClosed> {
         if self.reset.is_cancelled() {
             return Err(StreamClosed);

@@ -26,7 +26,7 @@ pub struct Balancer {
 
 #[derive(Debug)]
 struct State {
-    /// The health generation from which this state was built.
+    /// The value of the host health generation counter when this state was built.
     generation: u64,
     view: PriorityHealth,
     priorities: Vec<PriorityState>,
@@ -122,8 +122,9 @@ impl Balancer {
                 return host;
             }
         }
-        // Every selection returned a host to avoid. Envoy would use the last one. This proxy first searches for an
-        // acceptable host, because retrying on the same host is pointless while another is available.
+        // Every selection returned a host that should be avoided. Envoy would use the last selected host. This proxy
+        // first searches for an acceptable host, because retrying on the same host is pointless while another host is
+        // available.
         self.find_untried(state, context, rng).or(host)
     }
 
@@ -193,8 +194,8 @@ impl Balancer {
         .cloned()
     }
 
-    /// Returns an acceptable host from the highest priority that receives load and has one, searching from a random
-    /// position.
+    /// Returns a host that the retry predicates do not reject. Searches the priorities that receive load, highest
+    /// first, and starts at a random position within each priority.
     fn find_untried(
         &self,
         state: &State,

@@ -1,5 +1,5 @@
-//! Earliest deadline first (EDF) scheduler for weighted round robin. Each entry's next deadline is 1/weight after its
-//! last one, so weights 3 and 1 give the repeating sequence A A B A.
+//! Earliest deadline first (EDF) scheduler for weighted round robin. Each entry's next deadline is its previous
+//! deadline plus 1/weight. For example, entries A and B with weights 3 and 1 give the repeating sequence A A B A.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -44,7 +44,8 @@ pub struct Edf {
     order: u64,
 }
 
-/// Minimum weight, so that a host in slow start or with far more load than others is eventually selected.
+/// Minimum weight. It ensures that a host is eventually selected even if it is in slow start or has far more load than
+/// the other hosts.
 const MIN_WEIGHT: f64 = 1e-9;
 
 impl Edf {
@@ -58,8 +59,9 @@ impl Edf {
         edf
     }
 
-    /// Creates a schedule as if `picks` selections had already been made, without performing each one. Starting at a
-    /// random position keeps proxies from all selecting the heaviest host first.
+    /// Creates a schedule as if `picks` selections had already been made, without simulating each selection. Callers
+    /// use this to start at a random position, so that proxies do not all select the host with the highest weight
+    /// first.
     #[must_use]
     pub fn with_picks(weights: &[f64], picks: u64) -> Edf {
         let sum: f64 = weights.iter().map(|weight| weight.max(MIN_WEIGHT)).sum();
@@ -79,7 +81,8 @@ impl Edf {
             });
             edf.order += 1;
         }
-        // Rounding down leaves fewer picks than there are entries. Perform these picks one by one.
+        // Each entry's share of the picks was rounded down, so some picks remain, but fewer than one per entry. Perform
+        // the remaining picks one by one.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         for _ in total_picks as u64..picks {
             edf.next(|index| weights[index as usize]);

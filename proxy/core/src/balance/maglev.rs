@@ -88,7 +88,8 @@ impl MaglevTable {
         }
     }
 
-    /// Returns the host for `hash`. A retry flips most bits of the hash first.
+    /// Returns the host for `hash`. For a retry, most bits of the hash are flipped before the lookup, so that the retry
+    /// usually uses a different table entry.
     #[must_use]
     pub fn choose(&self, hash: u64, attempt: u32) -> Option<&Arc<Host>> {
         if self.entries.is_empty() {

@@ -47,7 +47,8 @@ pub struct PriorityHealth {
     pub degraded: Vec<u32>,
     /// The resulting traffic distribution.
     pub loads: PriorityLoads,
-    /// For each priority, whether it is in panic mode, in which it uses all hosts because too few are healthy.
+    /// For each priority, true if the priority is in panic mode. In panic mode, a priority uses all of its hosts
+    /// because too few of them are healthy.
     pub panic: Vec<bool>,
 }
 

@@ -19,8 +19,8 @@ pub(super) struct Source {
     rotation: u64,
 }
 
-/// Upper bound of the random starting position of a schedule. The bound is larger than any cycle of weights, and small
-/// enough to keep the floating-point deadlines exact.
+/// Upper bound of the random starting position of a schedule. The bound is larger than the length of any weighted
+/// round-robin cycle, and small enough to keep the floating-point deadlines exact.
 pub(super) const MAX_INITIAL_PICKS: u64 = 1 << 20;
 
 impl Source {
@@ -128,7 +128,8 @@ fn weight(host: &Host, policy: &LbPolicy, slow: Option<&SlowStart>, now: Nanos) 
     let base_weight = match policy {
         LbPolicy::LeastRequest(least) => {
             let busy = host.active().saturating_add(1) as f64;
-            // Avoid `powf` for the common biases 1 and 0, because it costs more than the rest of host selection.
+            // Avoid `powf` for the common bias values 1 and 0, because a `powf` call costs more than the rest of host
+            // selection.
             if least.active_request_bias == 1.0 {
                 base_weight / busy
             } else if least.active_request_bias == 0.0 {
@@ -147,7 +148,7 @@ fn weight(host: &Host, policy: &LbPolicy, slow: Option<&SlowStart>, now: Nanos) 
     }
 }
 
-/// Returns the fraction of its weight that a host of this age gets during slow start.
+/// Returns the fraction of its full weight that a host of the given age gets during slow start.
 fn slow_start_factor(slow: &SlowStart, age: std::time::Duration) -> f64 {
     if age >= slow.window {
         return 1.0;

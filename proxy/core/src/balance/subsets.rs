@@ -14,8 +14,8 @@ use crate::upstream::{ClusterStats, Host, HostSet};
 
 type LabelSet = Vec<(Arc<str>, Arc<str>)>;
 
-/// Maximum number of cached subsets per cluster. A request can specify arbitrary labels, but only labels that hosts
-/// have form a subset, so only unusual configurations reach this limit.
+/// Maximum number of cached subsets per cluster. A request can specify arbitrary labels, but a subset exists only if
+/// some host has those labels. Only unusual configurations therefore reach this limit.
 const MAX_CACHED_SUBSETS: usize = 1024;
 
 /// The load balancer of a cluster, including its subsets.

@@ -83,6 +83,7 @@ pub enum AccessLogFormat {
     Default,
     /// A text format string, which must include its own trailing newline.
     Text(Format),
-    /// A JSON object with these keys, in this order. A value that consists of a single command operator keeps its type.
+    /// A JSON object with these keys, in this order. If a value consists of a single command operator, the operator's
+    /// result keeps its JSON type instead of being converted to a string.
     Json(Vec<(Arc<str>, Format)>),
 }

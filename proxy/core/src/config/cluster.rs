@@ -19,7 +19,8 @@ pub enum ClusterKind {
     Eds,
     /// Every resolved address of each DNS name is a host.
     StrictDns,
-    /// The DNS name is one logical host. New connections use the first address of the latest result.
+    /// The DNS name is treated as one logical host. New connections use the first address from the most recent DNS
+    /// lookup.
     LogicalDns,
     /// The host is the original destination of the downstream connection.
     OriginalDst,
@@ -152,7 +153,7 @@ pub enum LbPolicy {
         /// Slow start settings, if enabled.
         slow_start: Option<SlowStart>,
     },
-    /// Selects the host with the fewest active requests among a few random ones.
+    /// Selects the host with the fewest active requests among a few randomly chosen hosts.
     LeastRequest(LeastRequest),
     /// Selects a random host.
     Random,
@@ -164,7 +165,7 @@ pub enum LbPolicy {
     ClusterProvided,
 }
 
-/// The percentage of healthy hosts below which the load balancer uses all hosts.
+/// The panic threshold. If the percentage of healthy hosts falls below it, the load balancer uses all hosts.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PanicThreshold {
     /// The threshold in percent. As in Envoy, it is truncated to an integer for comparison. Zero disables panic mode.
@@ -199,9 +200,9 @@ pub struct CommonLb {
     pub fail_traffic_on_panic: bool,
     /// How localities affect load balancing.
     pub locality: LocalityLb,
-    /// Whether the connections to a host are closed when its health changes.
+    /// Whether the connections to a host are closed when the host's health changes.
     pub close_connections_on_host_set_change: bool,
-    /// Whether ring hash and Maglev hash the hostname instead of the address of a host.
+    /// Whether the ring hash and Maglev load balancers use a host's hostname as its hash key, instead of its address.
     pub use_hostname_for_hashing: bool,
 }
 
@@ -214,7 +215,7 @@ pub struct SubsetLb {
     pub fallback: SubsetFallback,
     /// The default subset's labels, sorted by key.
     pub default_subset: Vec<(Arc<str>, Arc<str>)>,
-    /// Whether any host of the cluster is used if the fallback yields no host.
+    /// Whether to select any host of the cluster if the fallback policy yields no host.
     pub panic_mode_any: bool,
 }
 
@@ -331,24 +332,29 @@ pub struct OutlierDetection {
     pub max_ejection_percent: u32,
     /// Whether one host may be ejected regardless of `max_ejection_percent`.
     pub always_eject_one_host: bool,
-    /// Minimum number of hosts with enough request volume for success rate detection.
+    /// Success rate detection runs only if at least this many hosts each have `success_rate_request_volume` or more
+    /// requests in the interval.
     pub success_rate_minimum_hosts: u32,
     /// Minimum number of requests per interval for a host to be included in success rate detection.
     pub success_rate_request_volume: u32,
-    /// Standard deviation factor for the success rate threshold, in thousandths.
+    /// The number of standard deviations by which a host's success rate must be below the mean for the host to count as
+    /// an outlier, in thousandths.
     pub success_rate_stdev_factor: u32,
     /// Percentage of success rate detections that result in an ejection.
     pub enforcing_success_rate: u32,
-    /// Percentage of local origin success rate detections that result in an ejection, if errors are split by origin.
+    /// Probability, in percent, that a host is ejected when success rate detection on local origin errors finds it to
+    /// be an outlier. Applies only if `split_external_local_origin_errors` is set.
     pub enforcing_local_origin_success_rate: u32,
     /// Failure percentage at which a host is detected as an outlier.
     pub failure_percentage_threshold: u32,
-    /// Percentage of failure percentage detections that result in an ejection. Envoy's default is 0.
+    /// Probability, in percent, that a host is ejected when its failure percentage reaches the threshold. Envoy's
+    /// default is 0.
     pub enforcing_failure_percentage: u32,
-    /// Percentage of local origin failure percentage detections that result in an ejection, if errors are split by
-    /// origin. Envoy's default is 0.
+    /// Probability, in percent, that a host is ejected when its percentage of local origin failures reaches the
+    /// threshold. Applies only if `split_external_local_origin_errors` is set. Envoy's default is 0.
     pub enforcing_failure_percentage_local_origin: u32,
-    /// Minimum number of hosts with enough request volume for failure percentage detection.
+    /// Failure percentage detection runs only if at least this many hosts each have `failure_percentage_request_volume`
+    /// or more requests in the interval.
     pub failure_percentage_minimum_hosts: u32,
     /// Minimum number of requests per interval for a host to be included in failure percentage detection.
     pub failure_percentage_request_volume: u32,
@@ -482,7 +488,7 @@ impl Default for UpstreamConnection {
 pub struct TransportMatch {
     /// The name of the match.
     pub name: Arc<str>,
-    /// Labels an endpoint must have in `envoy.transport_socket_match`, sorted by key.
+    /// The labels that an endpoint must have in its `envoy.transport_socket_match` metadata, sorted by key.
     pub labels: Vec<(Arc<str>, Arc<str>)>,
     /// TLS settings. `None` is plaintext.
     pub tls: Option<Arc<UpstreamTls>>,
@@ -519,10 +525,11 @@ pub struct Cluster {
     pub connection: UpstreamConnection,
     /// Upstream TLS settings. `None` is plaintext.
     pub tls: Option<Arc<UpstreamTls>>,
-    /// TLS settings by endpoint labels. The first match applies, or `tls` if none matches.
+    /// TLS settings for endpoints with specific labels. The first matching entry applies. If no entry matches, `tls`
+    /// applies.
     pub tls_matches: Vec<TransportMatch>,
-    /// Ratio of upstream stream capacity to incoming streams that each host's connection pool preconnects for. 1
-    /// disables preconnecting.
+    /// Envoy's preconnect ratio: the ratio of upstream stream capacity to incoming streams in each host's connection
+    /// pool. A ratio of 1 disables preconnecting. This proxy ignores the ratio and opens connections on demand.
     pub per_upstream_preconnect_ratio: f64,
     /// For original destination clusters: a request header that can override the destination.
     pub original_dst_header: Option<Arc<str>>,
@@ -531,8 +538,8 @@ pub struct Cluster {
     /// Host, name and namespace of the services that the cluster serves, from `istio.services` metadata. Used for
     /// telemetry.
     pub services: Vec<(Arc<str>, Arc<str>, Arc<str>)>,
-    /// True if the cluster is outside the mesh (`istio.external` metadata), so no metadata about the calling workload
-    /// is sent to it.
+    /// True if the cluster is outside the mesh (`istio.external` metadata). The proxy sends no metadata about the
+    /// calling workload to such a cluster.
     pub external: bool,
     /// The DestinationRule or ServiceEntry from which the cluster was generated.
     pub origin: Option<Origin>,

@@ -169,12 +169,12 @@ pub struct Endpoints {
     pub name: Arc<str>,
     /// The endpoints, grouped by locality and priority.
     pub localities: Vec<LocalityEndpoints>,
-    /// Percentage by which the healthy fraction of a priority or locality is multiplied to get its availability.
-    /// Envoy's default is 140.
+    /// The overprovisioning factor, in percent. The availability of a priority or locality is its fraction of healthy
+    /// endpoints multiplied by this factor. Envoy's default is 140.
     pub overprovisioning_factor: u32,
     /// Whether the health of a priority is computed from host weights instead of host counts.
     pub weighted_priority_health: bool,
-    /// Fractions of requests to drop before load balancing, each with its category.
+    /// Fractions of requests to drop before load balancing, each with the name of its drop category.
     pub drop_overloads: Vec<(Arc<str>, super::Fraction)>,
 }
 

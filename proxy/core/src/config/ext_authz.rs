@@ -51,17 +51,20 @@ impl Authorizer {
     }
 }
 
-/// Settings for an HTTP authorization service, which receives a copy of the request and allows it by responding
-/// with 200.
+/// Settings for an HTTP authorization service. The service receives a copy of the request, and allows the request by
+/// responding with status 200.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HttpAuthorizer {
     /// Prefix to prepend to the request path.
     pub path_prefix: Arc<str>,
-    /// Headers of an allow response that are set in the upstream request.
+    /// Selects the headers to copy from the authorization service's response to the upstream request, if the request is
+    /// allowed.
     pub to_upstream: Vec<StringMatcher>,
-    /// Headers of an allow response that are added to the response to the client.
+    /// Selects the headers to copy from the authorization service's response to the response that the client receives,
+    /// if the request is allowed.
     pub to_client: Vec<StringMatcher>,
-    /// Headers of a deny response that are sent to the client. An empty list sends all.
+    /// Selects the headers to copy from the authorization service's response to the response that the client receives,
+    /// if the request is denied. An empty list selects all headers.
     pub to_denied_client: Vec<StringMatcher>,
 }
 
@@ -70,7 +73,8 @@ pub struct HttpAuthorizer {
 pub struct BodyBuffering {
     /// Maximum number of body bytes.
     pub max_bytes: usize,
-    /// Whether a longer body is truncated for the check. Otherwise the request is rejected with 413.
+    /// Whether a body longer than `max_bytes` is truncated for the check. If false, such a request is rejected
+    /// with 413.
     pub partial: bool,
     /// Whether a gRPC check carries the body as bytes instead of a string.
     pub as_bytes: bool,

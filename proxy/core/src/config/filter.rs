@@ -24,7 +24,8 @@ pub struct CorsPolicy {
     pub allow_credentials: Option<bool>,
     /// Fraction of requests for which the policy is enforced. `None` is all requests.
     pub enabled: Option<Fraction>,
-    /// Fraction of requests for which the policy is evaluated for statistics only, if it is not enforced.
+    /// Fraction of requests for which the policy is evaluated only to update statistics. Applies to requests for which
+    /// the policy is not enforced.
     pub shadow_enabled: Option<Fraction>,
     /// Whether a preflight request with a non-matching origin is forwarded upstream. Envoy's default is true.
     pub forward_not_matching_preflights: Option<bool>,
@@ -90,8 +91,9 @@ pub enum FaultAbort {
     },
 }
 
-/// Filter overrides at one configuration level (`typed_per_filter_config`). The most specific level with a setting
-/// wins: weighted cluster, route, virtual host, route configuration, filter.
+/// Filter overrides at one configuration level (`typed_per_filter_config`). The most specific level that has a setting
+/// wins. From most to least specific, the levels are weighted cluster, route, virtual host, route configuration, and
+/// the filter's own configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FilterOverrides {
     /// Override for the fault injection filter.

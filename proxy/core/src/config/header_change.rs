@@ -36,7 +36,7 @@ pub struct HeaderAddition {
 }
 
 impl HeaderAddition {
-    /// Creates an addition of header `name`, with `value` in Envoy's format string syntax.
+    /// Creates a `HeaderAddition` for the header `name`. `value` uses Envoy's format string syntax.
     ///
     /// # Errors
     /// [`ConfigError::Format`](super::ConfigError::Format) if the value does not parse.

@@ -217,12 +217,12 @@ pub enum HttpFilter {
     Other(Arc<str>),
 }
 
-/// A rule that modifies local replies.
+/// A rule that modifies local replies, which are the responses that the proxy generates itself.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LocalReplyMapper {
     /// The statuses that the rule applies to. An empty list matches all.
     pub statuses: Vec<u16>,
-    /// The response flags of which one must be set. An empty list matches all replies.
+    /// The rule applies only if at least one of these response flags is set. An empty list matches all replies.
     pub flags: Vec<Arc<str>>,
     /// Replacement status.
     pub status: Option<u16>,
@@ -266,14 +266,15 @@ pub struct HttpConnectionManager {
     pub server_header: ServerHeader,
     /// Value to append to the `via` header of requests and responses.
     pub via: Option<Arc<str>>,
-    /// Whether the client address is the peer address (as for an edge proxy) instead of coming from `x-forwarded-for`.
+    /// Whether the client address is taken from the connection's peer address, as in an edge proxy, instead of from
+    /// `x-forwarded-for`.
     pub use_remote_address: bool,
     /// Number of trusted proxies in front of this one.
     pub xff_num_trusted_hops: u32,
     /// Whether to skip appending the peer address to `x-forwarded-for`.
     pub skip_xff_append: bool,
-    /// CIDRs of the clients that count as internal (`internal_address_config`), whose `x-envoy-*` headers are trusted.
-    /// Empty by default, as in Envoy.
+    /// CIDRs of the clients that count as internal (`internal_address_config`). The `x-envoy-*` headers of internal
+    /// clients are trusted. Empty by default, as in Envoy.
     pub internal_addresses: Vec<Cidr>,
     /// How the `x-forwarded-client-cert` header is handled.
     pub forward_client_cert: ForwardClientCert,

@@ -12,7 +12,8 @@ use crate::jwt::Jwks;
 pub struct JwtAuthentication {
     /// The providers, sorted by provider name.
     pub issuers: Vec<Arc<Issuer>>,
-    /// Requirements by request match. The first match applies, and a request that matches none needs no token.
+    /// Rules that each pair a request matcher with a JWT requirement. The first matching rule applies. A request that
+    /// matches no rule needs no token.
     pub rules: Vec<(RouteMatch, Requirement)>,
     /// Whether CORS preflight requests are exempt from authentication.
     pub bypass_cors_preflight: bool,
@@ -33,9 +34,9 @@ pub struct Issuer {
     pub locations: Vec<TokenLocation>,
     /// Whether the token is forwarded upstream instead of being removed.
     pub forward: bool,
-    /// The header that receives the token's payload, encoded as it is in the token.
+    /// The request header to which the token's payload is copied, in the same encoding as in the token.
     pub payload_header: Option<HeaderName>,
-    /// Headers that receive a claim, each with the path of the claim.
+    /// The request headers to which claims are copied, each with the path of its claim in the payload.
     pub claim_headers: Vec<(HeaderName, Vec<Arc<str>>)>,
     /// The dynamic metadata key under which the claims are stored.
     pub metadata_key: Option<Arc<str>>,

@@ -30,14 +30,15 @@ pub enum TrafficDirection {
 pub struct Listener {
     /// The listener name.
     pub name: Arc<str>,
-    /// The address to bind. If `bind_to_port` is false, it is the original destination that the listener handles, and
-    /// an unspecified IP matches every destination with that port.
+    /// The address to bind. If `bind_to_port` is false, the listener instead handles connections whose original
+    /// destination is this address. In that case, an unspecified IP matches every destination that has the listener's
+    /// port.
     pub address: SocketAddr,
     /// Additional addresses, with the same meaning as `address`.
     pub additional_addresses: Vec<SocketAddr>,
     /// Whether the listener binds its own socket.
     pub bind_to_port: bool,
-    /// Whether connections are handed to the listener of their original destination.
+    /// Whether each connection is handed to the listener that matches the connection's original destination.
     pub use_original_dst: bool,
     /// Whether the socket is transparent (TPROXY).
     pub transparent: bool,
@@ -47,7 +48,8 @@ pub struct Listener {
     pub listener_filters: ListenerFilters,
     /// Filter chains.
     pub filter_chains: Vec<FilterChain>,
-    /// The filter chain to use if no other matches. If it is `None`, the connection is closed.
+    /// The filter chain to use if no other chain matches. If there is no default chain, an unmatched connection is
+    /// closed.
     pub default_filter_chain: Option<FilterChain>,
     /// Soft limit on the size of connection buffers in bytes. Envoy's default is 1 MiB.
     pub buffer_limit_bytes: u32,
@@ -70,11 +72,13 @@ pub struct ListenerFilters {
     pub http_inspector: bool,
     /// Whether to read a PROXY protocol header.
     pub proxy_protocol: bool,
-    /// Timeout for the first bytes. Envoy's default is 15 s, and zero disables it.
+    /// How long the listener filters wait for the first bytes from the client. Envoy's default is 15 s, and zero
+    /// disables the timeout.
     pub timeout: Option<Duration>,
-    /// Whether the connection continues after that timeout instead of being closed.
+    /// Whether the connection continues when `timeout` expires, instead of being closed.
     pub continue_on_timeout: bool,
-    /// Sorted ports for which the TLS inspector is skipped (server-first protocols). If empty, all ports are inspected.
+    /// The ports for which the TLS inspector is skipped, sorted. These ports carry server-first protocols, in which the
+    /// client sends nothing until the server has spoken. If empty, all ports are inspected.
     pub tls_inspector_disabled: PortRanges,
     /// Ports for which the HTTP inspector is skipped.
     pub http_inspector_disabled: PortRanges,
@@ -88,8 +92,9 @@ pub struct PortRanges {
     count: u8,
 }
 
-/// Maximum number of port ranges that a listener can exempt from protocol inspection. If a pod has more server-first
-/// ports than fit, the remaining ports are inspected, subject to the listener filter timeout.
+/// Maximum number of port ranges that a listener can exempt from protocol inspection. If a pod's server-first ports
+/// need more ranges than this, the remaining ports are inspected, and connections to them wait for up to the listener
+/// filter timeout.
 const MAX_PORT_RANGES: usize = 16;
 
 impl PortRanges {
@@ -151,8 +156,8 @@ pub enum SourceType {
     External,
 }
 
-/// Match criteria of a filter chain. Like Envoy, the proxy applies them in field order and keeps the most specific
-/// match at each step.
+/// Match criteria of a filter chain. Like Envoy, the proxy applies the criteria in the order of the fields below. At
+/// each step, it keeps only the filter chains with the most specific match.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FilterChainMatch {
     /// The destination port.

@@ -124,7 +124,8 @@ pub enum PathMatch {
     Exact(Arc<str>),
     /// The entire path without its query string matches the regular expression.
     Regex(Regex),
-    /// The path without its query string equals this value or continues it with `/`. The value has no trailing slash.
+    /// The path without its query string equals this value, or starts with this value followed by `/`. The value has no
+    /// trailing slash.
     SeparatedPrefix(Arc<str>),
     /// Matches CONNECT requests.
     Connect,
@@ -144,7 +145,7 @@ pub struct HeaderMatcher {
     pub matcher: HeaderMatch,
     /// Whether the result is inverted.
     pub invert: bool,
-    /// Whether an absent header counts as one with an empty value.
+    /// Whether an absent header is treated as if it were present with an empty value.
     pub treat_missing_as_empty: bool,
 }
 

@@ -1,8 +1,8 @@
 //! The proxy's configuration: the resources from the control plane, parsed, validated and immutable.
 //!
 //! `trireme-xds` builds these types from Envoy's messages. The names follow Envoy's fields, so Envoy's API reference
-//! explains each. Everything is shared through `Arc`: a new [`Snapshot`] shares unchanged resources with the previous
-//! one.
+//! also documents the fields here. Everything is shared through `Arc`: a new [`Snapshot`] shares unchanged resources
+//! with the previous snapshot.
 
 mod access_log;
 mod cluster;

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// The API resource behind a route, cluster or virtual host, from the metadata
-/// `filter_metadata["istio"].fields["config"]`: `/apis/networking.istio.io/v1/namespaces/NS/virtual-service/NAME`.
+/// The API resource from which a route, cluster or virtual host was generated. It is read from the metadata field
+/// `filter_metadata["istio"].fields["config"]`, which holds a path such as
+/// `/apis/networking.istio.io/v1/namespaces/NS/virtual-service/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin(Arc<str>);
 

@@ -32,11 +32,12 @@ pub struct RetryPolicy {
     pub per_try_timeout: Option<Duration>,
     /// Idle timeout of one attempt.
     pub per_try_idle_timeout: Option<Duration>,
-    /// Statuses that the `retriable-status-codes` condition retries.
+    /// Response status codes that trigger a retry under the `retriable-status-codes` condition.
     pub retriable_status_codes: Vec<u16>,
-    /// Response headers that the `retriable-headers` condition retries. One match is sufficient.
+    /// Response header matchers that trigger a retry under the `retriable-headers` condition. One match is sufficient.
     pub retriable_headers: Vec<HeaderMatcher>,
-    /// Request headers of which one must match for a request to be retried. An empty list allows all requests.
+    /// A request is retried only if at least one of these request header matchers matches. An empty list allows all
+    /// requests.
     pub retriable_request_headers: Vec<HeaderMatcher>,
     /// Upper bound of the first backoff. Envoy's default is 25 ms.
     pub base_interval: Duration,
@@ -81,7 +82,7 @@ impl Default for RetryPolicy {
 pub struct RateLimitedBackOff {
     /// Response headers that specify when to retry, in order of preference.
     pub reset_headers: Vec<ResetHeader>,
-    /// Maximum backoff. A header that specifies a longer one is ignored. Envoy's default is 300 s.
+    /// Maximum backoff. A header that specifies a longer backoff is ignored. Envoy's default is 300 s.
     pub max_interval: Duration,
 }
 

@@ -39,7 +39,8 @@ pub struct LocalRateLimit {
     pub request_headers_to_add: Vec<HeaderAddition>,
     /// Token buckets for requests with matching descriptors.
     pub descriptors: Vec<Descriptor>,
-    /// The stage whose rate limit actions generate descriptors.
+    /// The filter's stage number. Only the `rate_limits` entries that have the same stage generate descriptors for this
+    /// filter.
     pub stage: u32,
     /// Whether each downstream connection has its own bucket, instead of one bucket per proxy.
     pub per_connection: bool,
@@ -48,7 +49,7 @@ pub struct LocalRateLimit {
     pub always_consume_default_bucket: bool,
     /// Whether to send `x-ratelimit-*` headers (draft version 03).
     pub ratelimit_headers: bool,
-    /// Rate limit actions of the filter itself, instead of the route's.
+    /// Rate limit actions that are configured on the filter itself. They are used instead of the route's actions.
     pub rate_limits: Vec<RateLimit>,
     /// Runtime state of the buckets. Initialize it with the default value.
     pub state: LimitState,
@@ -77,7 +78,7 @@ pub struct DescriptorEntry {
 pub struct RateLimitFilter {
     /// The domain sent to the service.
     pub domain: Arc<str>,
-    /// The stage whose rate limit actions the filter uses.
+    /// The filter's stage number. The filter uses only the `rate_limits` entries that have the same stage.
     pub stage: u32,
     /// The cluster of the rate limit service.
     pub cluster: Arc<str>,
@@ -98,7 +99,7 @@ pub struct RateLimitFilter {
 /// An entry in the `rate_limits` of a route or virtual host: actions that generate one descriptor.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RateLimit {
-    /// The stage, which must equal the stage of the filter.
+    /// The stage number. This entry applies only to rate limit filters that have the same stage.
     pub stage: u32,
     /// Each action adds one entry. If an action yields no entry and cannot be skipped, no descriptor is generated.
     pub actions: Vec<DescriptorAction>,
@@ -117,7 +118,8 @@ pub enum DescriptorAction {
         header: Arc<str>,
         /// The entry's key.
         key: Arc<str>,
-        /// Whether an absent header only omits this entry instead of the whole descriptor.
+        /// What happens if the header is absent. If true, only this entry is omitted. If false, the whole descriptor is
+        /// omitted.
         skip_if_absent: bool,
     },
     /// `remote_address`: the client's address.
@@ -136,9 +138,9 @@ pub enum DescriptorAction {
         /// The entry's value.
         value: Arc<str>,
     },
-    /// A fixed value for requests with (or without) certain headers.
+    /// Adds an entry with a fixed value if the request has (or lacks) certain headers.
     HeaderValueMatch(HeaderValueMatch),
-    /// A fixed value for requests with (or without) certain query parameters.
+    /// Adds an entry with a fixed value if the request has (or lacks) certain query parameters.
     QueryParameterValueMatch {
         /// The entry's key; Envoy's default is `query_match`.
         key: Arc<str>,
@@ -151,7 +153,7 @@ pub enum DescriptorAction {
     },
 }
 
-/// A fixed value for requests with (or without) certain headers.
+/// A rate limit action that adds an entry with a fixed value if the request has (or lacks) certain headers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HeaderValueMatch {
     /// The entry's key; Envoy's default is `header_match`.

@@ -48,7 +48,7 @@ impl AccessRules {
     }
 }
 
-/// Envoy's RBAC shadow rules, whose result is counted and written to dynamic metadata but not enforced.
+/// Envoy's RBAC shadow rules. Their result is recorded in statistics and dynamic metadata, but is not enforced.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ShadowRules {
     /// Prefix for the statistic names and metadata keys.
@@ -102,7 +102,7 @@ pub enum AccessMatch {
     DestinationPorts(u32, u32),
     /// Matches the TLS SNI.
     ServerName(StringMatcher),
-    /// Matches a principal name in the client certificate, or any TLS connection if there is no matcher.
+    /// Matches a principal name in the client certificate. If the matcher is `None`, matches any TLS connection.
     Authenticated(Option<StringMatcher>),
     /// Matches the IP address of the directly connected peer.
     PeerAddress(Cidr),

@@ -143,7 +143,7 @@ pub struct Route {
 pub struct RouteMatch {
     /// The path pattern.
     pub path: PathMatch,
-    /// Whether prefix, exact and separated prefix matches are case-sensitive. Envoy's default is true.
+    /// Whether the `Prefix`, `Exact` and `SeparatedPrefix` path matches are case-sensitive. Envoy's default is true.
     pub case_sensitive: bool,
     /// Limits the match to a fraction of requests, using one random value per request.
     pub runtime_fraction: Option<Fraction>,
@@ -182,7 +182,7 @@ pub enum RouteAction {
     Redirect(Box<Redirect>),
     /// Responds directly, without contacting an upstream.
     Direct(DirectResponse),
-    /// Envoy's `non_forwarding_action`, which this proxy does not support. It responds with 503.
+    /// Envoy's `non_forwarding_action`. This proxy does not support that action and responds with 503.
     NonForwarding,
 }
 
@@ -271,7 +271,7 @@ pub enum ClusterSpecifier {
     Weighted(WeightedClusters),
 }
 
-/// Weighted clusters. Each request selects one by `random value % total weight`.
+/// Weighted clusters. A cluster is selected for each request by computing `random value % total weight`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WeightedClusters {
     /// The clusters and their weights.

@@ -30,7 +30,7 @@ pub struct Collector {
     pub service: ExternalService,
     /// The path for OTLP over HTTP. `None` selects gRPC.
     pub http_path: Option<Arc<str>>,
-    /// The service name of the spans. `None` uses that of the workload.
+    /// The service name that the spans report. `None` uses the workload's service name.
     pub service_name: Option<Arc<str>>,
 }
 
@@ -41,7 +41,7 @@ pub struct SpanTag {
     pub name: Arc<str>,
     /// The source of the value.
     pub source: TagSource,
-    /// The value to use if the source has none.
+    /// The value to use if `source` yields no value.
     pub default: Arc<str>,
 }
 
@@ -54,7 +54,8 @@ pub enum TagSource {
     Environment(Arc<str>),
 }
 
-/// An override of the Istio standard metrics. `T` is a label value or the format string that produces it.
+/// An override of the Istio standard metrics. `T` is either a label value, or the format string that produces a label
+/// value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MetricOverride<T = Format> {
     /// The metric name without the `istio_` prefix. `None` applies to all metrics.

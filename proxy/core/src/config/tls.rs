@@ -1,5 +1,5 @@
-//! TLS configuration of listeners and clusters. This crate only passes it through; the runtime creates TLS sessions
-//! from it.
+//! TLS configuration of listeners and clusters. This crate only passes the configuration through to the runtime, which
+//! creates the TLS sessions.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ pub enum SecretSource {
 /// How a peer certificate is verified.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ValidationContext {
-    /// The CA bundle. If it is `None`, the system trust roots are used if `system_roots` is set, and otherwise any
-    /// certificate is accepted.
+    /// The CA bundle. Without a bundle, the peer certificate is verified against the system trust roots if
+    /// `system_roots` is set. If neither is set, any certificate is accepted.
     pub trusted_ca: Option<SecretSource>,
     /// Whether to trust the system's root CAs.
     pub system_roots: bool,
@@ -33,7 +33,7 @@ pub struct ValidationContext {
 /// TLS settings for downstream connections.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DownstreamTls {
-    /// Pairs of certificate chain and private key. With SDS, both have the same secret name.
+    /// Pairs of certificate chain and private key. With SDS, both elements of a pair have the same secret name.
     pub certificates: Vec<(SecretSource, SecretSource)>,
     /// How client certificates are verified. `None` does not request a client certificate.
     pub validation: Option<ValidationContext>,

@@ -85,7 +85,7 @@ impl Exchange {
         if exchange.reject_disallowed_upgrade(&hcm, effects) {
             return exchange;
         }
-        // An upgraded request never ends, so the timeouts that start at the end of a request must not start.
+        // An upgraded request has no end, so do not start the timeouts that are measured from the end of the request.
         if ended && exchange.upgrade.is_none() {
             exchange.request_ended = Some(context.now);
         }

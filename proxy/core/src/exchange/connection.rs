@@ -119,7 +119,8 @@ impl Connection {
 
 /// The context in which an event is handled.
 pub struct Context<'a> {
-    /// The active configuration. A retry may see a newer one than the start of the request did.
+    /// The active configuration. A retry may see a newer configuration than the one that was active when the request
+    /// started.
     pub live: &'a LiveConfig,
     /// The current monotonic time.
     pub now: Nanos,

@@ -22,8 +22,8 @@ const RATE_LIMITED: HeaderName = HeaderName::from_static("x-envoy-ratelimited");
 /// The gRPC status code RESOURCE_EXHAUSTED.
 const RESOURCE_EXHAUSTED: u32 = 8;
 
-/// Maximum number of per-connection rate limit states that one connection keeps. It equals the number of rate limits
-/// that a filter chain may have.
+/// Maximum number of rate limits for which one connection keeps per-connection token buckets. This equals the maximum
+/// number of rate limits in a filter chain.
 const MAX_LIMITS_PER_CONNECTION: usize = 16;
 
 /// The result of running a filter.
@@ -185,7 +185,7 @@ impl Exchange {
         FilterStatus::Stop
     }
 
-    /// Resumes after an injected delay, with either an abort or the next filter.
+    /// Resumes the request after an injected delay. Either injects an abort or continues with the next filter.
     pub(super) fn after_delay(
         &mut self,
         index: usize,

@@ -1,5 +1,5 @@
-//! Header sanitizing and proxy headers for every request and response, regardless of the route, like Envoy's
-//! `ConnectionManagerUtility`.
+//! Sanitizes headers and adds the proxy's own headers, like Envoy's `ConnectionManagerUtility`. This applies to every
+//! request and response, regardless of the route.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -46,13 +46,13 @@ const EDGE_ONLY: [&str; 3] = [
     "x-envoy-downstream-service-node",
 ];
 
-/// Name prefixes, after `x-envoy-`, of the headers that control proxy behavior. All other `x-envoy-*` headers are
-/// informational.
+/// Identifies the headers that control proxy behavior: their names start with `x-envoy-` followed by one of these
+/// prefixes. All other `x-envoy-*` headers are informational.
 const CONTROL_HEADER_PREFIXES: [&str; 11] = [
     "re", "max", "up", "exp", "force", "ip", "orig", "hedge", "int", "dec", "down",
 ];
 
-/// Records which relevant headers are present, determined in a single pass.
+/// Records which of the headers that this module handles are present. It is computed in a single pass over the headers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PresentHeaders {
     /// A hop-by-hop header is present.
@@ -305,7 +305,8 @@ fn upgrade_of(headers: &Headers) -> Option<Box<str>> {
     listed.then(|| protocol.into())
 }
 
-/// Reduces the `te` header to `trailers`, the only value that may be forwarded, or removes it.
+/// Reduces the `te` header to `trailers`, the only value that may be forwarded. Removes the header if it does not list
+/// `trailers`.
 fn keep_trailers_only(headers: &mut Headers) {
     let Some(value) = headers.get(TE) else { return };
     let trailers = value.to_str().is_ok_and(|value| {
@@ -332,7 +333,7 @@ fn last_forwarded(headers: &Headers, skip: usize) -> Option<(IpAddr, bool)> {
 
 fn append_forwarded_for(headers: &mut Headers, connection: &Connection) {
     let remote = connection.remote.ip();
-    // A loopback client is recorded with the address of this host.
+    // If the client's address is a loopback address, record the address of this host instead.
     let entry = if remote.is_loopback() {
         connection.host_address()
     } else {

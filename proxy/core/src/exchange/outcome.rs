@@ -57,8 +57,8 @@ impl Exchange {
         &self.details
     }
 
-    /// Returns the values that format strings refer to. The runtime adds those that only it has, such as byte counts
-    /// and the upstream local address.
+    /// Returns the values that format strings refer to. The runtime adds the values that only the runtime knows, such
+    /// as byte counts and the upstream local address.
     #[must_use]
     pub fn stream_info<'a>(&'a self, response: Option<&'a Headers>) -> StreamInfo<'a> {
         let connection = &*self.connection;

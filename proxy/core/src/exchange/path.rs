@@ -7,7 +7,7 @@ use crate::config::EscapedSlashes;
 pub(super) enum Normalized {
     /// The path is unchanged.
     Unchanged,
-    /// The path is replaced by this one.
+    /// The request path is replaced by the contained path.
     Changed(String),
     /// The client is redirected to this path.
     Redirect(String),

@@ -105,7 +105,7 @@ impl LocalReply {
         self
     }
 
-    /// Sets headers with format strings, which are added after those of the route.
+    /// Sets headers whose values are format strings. These headers are added after the route's headers.
     pub fn additions(mut self, additions: &[HeaderAddition]) -> LocalReply {
         self.additions = additions.to_vec();
         self
@@ -117,14 +117,14 @@ impl LocalReply {
         self
     }
 
-    /// Marks that the router had started host selection, so the reply may include the attempt count.
+    /// Records that the router has started host selection. This allows the reply to include the attempt count.
     pub fn attempt(mut self) -> LocalReply {
         self.is_attempt = true;
         self
     }
 
-    /// Marks a response that a filter generates directly, such as a CORS preflight response. Envoy does not treat it as
-    /// a local reply, so the route's changes do not apply.
+    /// Marks a response that a filter generates directly, such as a CORS preflight response. Envoy does not treat such
+    /// a response as a local reply, so the route's header changes do not apply.
     pub fn plain(mut self) -> LocalReply {
         self.is_plain = true;
         self
@@ -239,7 +239,8 @@ impl Exchange {
             local_reply_body: Some(&text),
             ..self.stream_info(None)
         };
-        // The order matters: the headers see the original status, and the body sees the new one.
+        // The order matters: the added headers are formatted with the original status, and the body is formatted with
+        // the new status.
         add_to_response(&mapper.headers_to_add, headers, &info(*status));
         if let Some(code) = mapper.status {
             *status = code;

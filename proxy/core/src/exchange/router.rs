@@ -202,7 +202,7 @@ impl Exchange {
         let connection = self.connection.clone();
         let mut has_control_headers = self.has_control_headers;
         for changes in matched.header_changes() {
-            // Added headers may include `x-envoy-*` retry headers.
+            // The headers that the configuration adds may include `x-envoy-*` headers that control retries.
             has_control_headers = true;
             let info = StreamInfo {
                 upstream_cluster: Some(&forwarding.name),
@@ -281,7 +281,7 @@ impl Exchange {
                 .as_ref()
                 .and_then(|forwarding| forwarding.timeouts.global);
             if let Some(forwarding) = &mut self.forwarding {
-                // A mirror also needs the body, but only while the body is still arriving.
+                // A mirror also needs the request body, so buffer the body if it is still arriving.
                 forwarding.buffers_body |= self.request_ended.is_none();
             }
             effects.push(Effect::Mirror(MirrorRequest {
@@ -577,7 +577,8 @@ impl Exchange {
         self.attempt(&matched, host, context, effects);
     }
 
-    /// Disables retries because the body exceeds the buffer limit. If a retry is already in backoff, the request fails.
+    /// Disables retries because the request body exceeds the buffer limit. If a retry is already waiting for its
+    /// backoff to end, the request fails.
     pub(super) fn body_too_large(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         self.advance_time(context.now);
         let in_backoff = matches!(self.stage, Stage::Backoff(_));

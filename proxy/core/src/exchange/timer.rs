@@ -11,8 +11,8 @@ use crate::time::Nanos;
 use crate::upstream::ClusterStats;
 
 impl Exchange {
-    /// Returns when [`super::Event::Time`] is due, or `None` if no timer is pending. The event may find nothing to do,
-    /// because body activity postpones the idle deadlines.
+    /// Returns the time at which [`super::Event::Time`] is due, or `None` if no timer is pending. The event may find
+    /// that no timeout has expired, because body activity in the meantime postpones the idle deadlines.
     #[must_use]
     pub fn deadline(&self) -> Option<Nanos> {
         if self.stage == Stage::Done {

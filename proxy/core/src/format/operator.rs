@@ -66,7 +66,7 @@ pub struct StreamInfo<'a> {
     pub route_name: Option<&'a str>,
     /// The filter chain's name.
     pub filter_chain_name: Option<&'a str>,
-    /// The hostname of this host.
+    /// The hostname of the machine on which the proxy runs.
     pub hostname: Option<&'a str>,
     /// The ID of the downstream connection.
     pub connection_id: Option<u64>,
@@ -159,7 +159,7 @@ pub enum Operator {
     ConnectionId,
     /// `STREAM_ID`.
     StreamId,
-    /// `GRPC_STATUS`, or `GRPC_STATUS_NUMBER` if the flag is true.
+    /// `GRPC_STATUS_NUMBER` if the `bool` is true, and `GRPC_STATUS` otherwise.
     GrpcStatus(bool),
     /// `LOCAL_REPLY_BODY`.
     LocalReplyBody,

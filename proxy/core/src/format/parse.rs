@@ -32,7 +32,8 @@ pub(super) fn parse_segments(text: &str) -> Result<Vec<Segment>, String> {
     Ok(segments)
 }
 
-/// Parses one operator, starting after its opening `%`. Returns it and the input after its closing `%`.
+/// Parses one operator, starting after its opening `%`. Returns the operator and the input that follows its closing
+/// `%`.
 fn operator(text: &str) -> Result<(Segment, &str), String> {
     let name_end = text
         .find(|ch: char| !(ch.is_ascii_alphanumeric() || ch == '_'))

@@ -14,8 +14,8 @@ use super::parse::JwtError;
 const MAX_CACHED_TOKENS: usize = 100;
 const MAX_CACHED_TOKEN_BYTES: usize = 4096;
 
-/// The SHA-256 digest that identifies a cached token, so that lookup timing reveals nothing about other clients'
-/// tokens.
+/// The SHA-256 digest that identifies a cached token. Lookups compare digests instead of tokens, so their timing
+/// reveals nothing about other clients' tokens.
 pub(super) type Digest = [u8; 32];
 
 pub(super) fn digest(text: &str) -> Digest {
@@ -24,8 +24,8 @@ pub(super) fn digest(text: &str) -> Digest {
     digest
 }
 
-/// A JSON Web Key Set. The cache of verified tokens is dropped with it, so tokens signed by a withdrawn key stop being
-/// accepted.
+/// A JSON Web Key Set. The cache of verified tokens is dropped together with the key set, so tokens signed by a
+/// withdrawn key stop being accepted when the key set is replaced.
 #[derive(Default)]
 pub struct Jwks {
     keys: Vec<Key>,
@@ -46,7 +46,8 @@ impl fmt::Debug for Jwks {
 }
 
 impl Jwks {
-    /// Parses a JWKS document. Unusable keys are skipped: their tokens are rejected, and the other keys keep working.
+    /// Parses a JWKS document. Unusable keys are skipped: tokens signed with such a key are rejected, and the other
+    /// keys keep working.
     #[must_use]
     pub fn parse(jwks: &[u8]) -> Jwks {
         let set: Value = serde_json::from_slice(jwks).unwrap_or_default();
@@ -56,7 +57,7 @@ impl Jwks {
         }
     }
 
-    /// Returns true if there is no usable key, so every token is rejected.
+    /// Returns true if the set has no usable key, in which case every token is rejected.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()

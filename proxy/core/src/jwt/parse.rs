@@ -80,7 +80,7 @@ fn normalize_audience(audience: &str) -> &str {
     rest.strip_suffix('/').unwrap_or(rest)
 }
 
-/// Parses a token without verifying it. Accepts Envoy's algorithms, except ES512.
+/// Parses a token without verifying it. Accepts the signature algorithms that Envoy supports, except ES512.
 pub(super) fn parse_token(text: &str) -> Result<Token, JwtError> {
     Ok(Token::parse(text, Dialect::Envoy, Algorithm::ALL)?)
 }

@@ -31,8 +31,8 @@ impl Bucket {
     }
 }
 
-/// The outlier detection state of one host. Workers update the counters, and the detector ejects the host while holding
-/// its lock.
+/// The outlier detection state of one host. Workers update the counters. The host is ejected only while the detector's
+/// lock is held.
 #[derive(Debug, Default)]
 pub struct Monitor {
     ejected: AtomicBool,
@@ -40,7 +40,8 @@ pub struct Monitor {
     /// Time of the last un-ejection, or zero if there was none.
     unejected_at: AtomicU64,
     jitter: AtomicU64,
-    /// Multiplier for the base ejection time. It decreases again while the host is not ejected.
+    /// The multiplier for the base ejection time. It grows with each ejection and decreases while the host is not
+    /// ejected.
     backoff: AtomicU32,
     ejections: AtomicU32,
     consecutive_5xx: AtomicU32,
@@ -82,7 +83,7 @@ impl Monitor {
             .after(Duration::from_nanos(self.jitter.load(Ordering::Relaxed)))
     }
 
-    /// Copies the ejection state from the host that this one replaces at the same address.
+    /// Copies the ejection state from `other`, the monitor of the previous host at the same address.
     pub(crate) fn inherit(&self, other: &Monitor) {
         let copy = |to: &AtomicU64, from: &AtomicU64| {
             to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -168,8 +169,8 @@ impl Monitor {
         self.ejected.store(false, Ordering::Relaxed);
     }
 
-    /// Decrements the ejection time multiplier. Sweeps call this for hosts that are not ejected, and it takes effect
-    /// once `interval` has passed since the last un-ejection.
+    /// Decrements the ejection time multiplier, provided that `interval` has passed since the last un-ejection. Sweeps
+    /// call this method for hosts that are not ejected.
     pub(super) fn decrease_backoff(&self, now: Nanos, interval: Duration) {
         let unejected_at = Nanos(self.unejected_at.load(Ordering::Relaxed));
         if unejected_at == Nanos::ZERO || now.since(unejected_at) < interval {

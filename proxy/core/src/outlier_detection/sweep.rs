@@ -80,7 +80,7 @@ impl Detector {
         {
             return;
         }
-        // Only hosts that are not ejected are considered, including those that this sweep has just un-ejected.
+        // Ejected hosts are skipped. Hosts that this sweep has just un-ejected are considered.
         let with_volume = |volume: u32| -> Vec<&Rate> {
             rates
                 .iter()

@@ -13,9 +13,9 @@ struct Level {
     at: Nanos,
 }
 
-/// The runtime state of a local rate limit. It is stored in the configuration so that, as in Envoy, an unchanged limit
-/// keeps its tokens and a changed one starts with full buckets. All values compare equal, so the state does not affect
-/// configuration equality.
+/// The runtime state of a local rate limit. The state is stored in the configuration so that, as in Envoy, an unchanged
+/// limit keeps its tokens and a changed limit starts with full buckets. Any two `LimitState` values compare equal, so
+/// the state does not affect the comparison of configurations.
 #[derive(Clone, Debug, Default)]
 pub struct LimitState(Arc<Mutex<State>>);
 
@@ -28,8 +28,8 @@ struct State {
     wildcards: Vec<(usize, Entries, Level)>,
 }
 
-/// Maximum number of buckets for wildcard values (Envoy's default for `max_dynamic_descriptors`). The least recently
-/// used one is evicted.
+/// Maximum number of buckets for wildcard values (Envoy's default for `max_dynamic_descriptors`). At the limit, the
+/// least recently used bucket is evicted.
 const MAX_DYNAMIC_DESCRIPTORS: usize = 20;
 
 impl PartialEq for LimitState {
@@ -81,7 +81,8 @@ impl LimitState {
                 Some((index, entries))
             })
             .collect();
-        // Check the bucket with the lowest fill rate first, so that rejected requests waste fewer tokens.
+        // Check the bucket with the lowest fill rate first. It is the most likely to be empty, so a rejected request
+        // consumes fewer tokens from the other buckets.
         matched.sort_by(|(one, _), (other, _)| {
             rate(&limit.descriptors[*one].bucket)
                 .total_cmp(&rate(&limit.descriptors[*other].bucket))
@@ -125,7 +126,7 @@ impl State {
     /// entries.
     fn level(&mut self, limit: &LocalRateLimit, index: usize, entries: &Entries) -> &mut Level {
         let descriptor = &limit.descriptors[index];
-        // An unused bucket is full at any time, so time zero works as its timestamp.
+        // An unused bucket is full regardless of the time, so a new bucket can use time zero as its timestamp.
         let fresh = full(&descriptor.bucket, Nanos::ZERO);
         if descriptor
             .entries
@@ -155,7 +156,8 @@ impl State {
     }
 }
 
-/// Returns true if a request's entries match a configured descriptor, in which an empty value matches any value.
+/// Returns true if a request's entries match a configured descriptor. An empty value in the configured descriptor is a
+/// wildcard that matches any value.
 fn descriptor_matches(configured: &[DescriptorEntry], entries: &[DescriptorEntry]) -> bool {
     configured.len() == entries.len()
         && configured.iter().zip(entries).all(|(configured, entry)| {

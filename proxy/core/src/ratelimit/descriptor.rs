@@ -8,8 +8,8 @@ use crate::config::{DescriptorAction, DescriptorEntry, RateLimit};
 use crate::head::RequestHead;
 use crate::route::{MatchedRoute, matches_header, matches_query};
 
-/// Returns the descriptors for the matched route's actions of `stage`. The virtual host's actions also apply if the
-/// route has none or sets `include_vh_rate_limits`.
+/// Returns the descriptors that the matched route's rate limit actions generate for `stage`. The virtual host's actions
+/// also apply if the route has no actions or sets `include_vh_rate_limits`.
 pub(crate) fn route_descriptors(
     matched_route: &MatchedRoute,
     stage: u32,
@@ -30,7 +30,7 @@ pub(crate) fn route_descriptors(
     all
 }
 
-/// Returns one descriptor for each [`RateLimit`] of `stage` whose actions all succeed.
+/// Returns one descriptor for each [`RateLimit`] that belongs to `stage` and whose actions all succeed.
 #[must_use]
 pub fn descriptors(
     limits: &[RateLimit],

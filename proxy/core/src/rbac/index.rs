@@ -1,8 +1,8 @@
-//! Prefix index that narrows down which RBAC policies can match a request.
+//! A prefix index that narrows down which RBAC policies can match a request.
 //!
-//! Most policies match only if some attribute (the path, a principal, a claim) starts with one of a few prefixes. Each
-//! policy is indexed under the prefixes that it shares with the fewest other policies. The index only excludes
-//! policies: every candidate is still evaluated in full.
+//! Most policies match only if some attribute (the path, a principal, a claim) starts with one of a few prefixes. If a
+//! policy has several such conditions, it is indexed under the condition whose prefixes the fewest other policies use.
+//! The index only rules policies out: every remaining candidate is still evaluated in full.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use super::RbacContext;
 use crate::config::{AccessMatch, AccessPolicy, HeaderMatch, StringMatch, StringMatcher};
 use crate::metadata::ValueMatch;
 
-/// Up to this many policies, evaluating all of them is faster than an index lookup.
+/// With at most this many policies, evaluating every policy is faster than an index lookup.
 const MAX_UNINDEXED_POLICIES: usize = 4;
 /// The segment that precedes the namespace in a SPIFFE ID.
 const NAMESPACE: &str = "ns/";
@@ -25,7 +25,7 @@ enum Attribute {
     Path,
     Header(Arc<str>),
     Principal,
-    /// The part of a principal name that starts with its namespace.
+    /// The part of a principal name that follows `ns/`, starting with the namespace.
     Namespace,
     Metadata(Arc<str>, Vec<Arc<str>>),
 }
@@ -36,7 +36,7 @@ type IndexKey = (Attribute, String);
 #[derive(Clone, Debug, PartialEq)]
 struct Entry {
     prefix: String,
-    /// Index of the longest other entry that is a prefix of this one.
+    /// The index of the entry with the longest prefix that is a proper prefix of this entry's `prefix`.
     parent: Option<usize>,
     policies: Vec<usize>,
 }
@@ -84,7 +84,7 @@ impl Index {
         index
     }
 
-    /// Returns the lowest position among the candidate policies for which `is_match` returns true.
+    /// Returns the position of the first candidate policy for which `is_match` returns true.
     pub(super) fn first_match(
         &self,
         context: &RbacContext<'_>,
@@ -112,8 +112,10 @@ impl Index {
     }
 }
 
-/// Returns the indexes of the entries whose prefix is a prefix of `text`, longest first. Each such prefix is also a
-/// prefix of the last entry that sorts at or before `text`, so the search follows the `parent` links from that entry.
+/// Returns the indexes of the entries whose `prefix` is a prefix of `text`, longest first.
+///
+/// The search starts at the last entry that sorts at or before `text`. Every matching prefix is also a prefix of that
+/// entry, so following the `parent` links from there finds all matches.
 fn matching_prefixes(entries: &[Entry], text: &str) -> impl Iterator<Item = usize> {
     let before = entries.partition_point(|entry| entry.prefix.as_str() <= text);
     std::iter::successors(before.checked_sub(1), move |at| entries[*at].parent)
@@ -174,8 +176,8 @@ impl KeyCounts {
         }
     }
 
-    /// Returns index keys of which at least one matches whenever `condition` does, or `None` if the condition cannot be
-    /// indexed.
+    /// Returns the index keys for `condition`: a request that satisfies the condition matches at least one of these
+    /// keys. Returns `None` if the condition cannot be indexed.
     fn keys_for(&self, condition: &AccessMatch) -> Option<Vec<IndexKey>> {
         match condition {
             AccessMatch::All(all) => self.rarest(all.iter().filter_map(|it| self.keys_for(it))),

@@ -6,7 +6,7 @@ use crate::headers::Headers;
 /// The reason why an attempt failed without a complete response, like Envoy's `StreamResetReason`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetReason {
-    /// A circuit breaker rejected the attempt. This is never retried.
+    /// A circuit breaker rejected the attempt. Such an attempt is never retried.
     Overflow,
     /// The connection failed because of a local error.
     LocalConnectionFailure,
@@ -60,8 +60,8 @@ macro_rules! conditions {
         impl RetryOn {
             $(#[doc = concat!("`", $text, "`")] pub const $name: RetryOn = RetryOn(1 << $bit);)*
 
-            /// Parses comma-separated HTTP retry conditions. Unknown names are ignored, as Envoy does for the request
-            /// header.
+            /// Parses comma-separated HTTP retry conditions. Unknown names are ignored, as they are when Envoy parses
+            /// the `x-envoy-retry-on` request header.
             #[must_use]
             pub fn parse_http(text: &str) -> RetryOn {
                 let mut all = RetryOn::default();

@@ -11,7 +11,7 @@ use crate::name_index::NameIndex;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Domains {
     exact: NameIndex,
-    /// The virtual host of each exact name.
+    /// The index of the virtual host for each name in `exact`.
     exact_hosts: Vec<u32>,
     /// Wildcard domains without their `*`, grouped by length, longest first.
     suffixes: Vec<(usize, BTreeMap<Arc<str>, u32>)>,
@@ -62,7 +62,8 @@ impl Domains {
         Ok(domains)
     }
 
-    /// Returns the index of the virtual host for `authority`. The caller removes the port if it is to be ignored.
+    /// Returns the index of the virtual host for `authority`. If the port is to be ignored, the caller must remove it
+    /// from `authority` first.
     #[must_use]
     pub fn find(&self, authority: &str) -> Option<usize> {
         let lowered;

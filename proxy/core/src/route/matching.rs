@@ -35,8 +35,8 @@ pub fn matches_string(matcher: &StringMatcher, text: &str) -> bool {
     }
 }
 
-/// Returns true if any value of a request header matches. Except for presence checks, an absent header never matches,
-/// even with `invert`, unless `treat_missing_as_empty` is set.
+/// Returns true if any value of a request header matches. An absent header never matches, even with `invert`. The
+/// exceptions are presence checks and matchers that set `treat_missing_as_empty`.
 #[must_use]
 pub fn matches_header(matcher: &HeaderMatcher, head: &RequestHead) -> bool {
     match &matcher.key {
@@ -117,8 +117,8 @@ pub(crate) fn matches_path(path: &PathMatch, case_sensitive: bool, head: &Reques
     }
 }
 
-/// Returns true if the request meets all criteria of a route except for its metadata matchers. `random_value` is the
-/// request's random value.
+/// Returns true if the request meets all criteria of a route except for the route's metadata matchers. `random_value`
+/// is drawn once per request and decides `runtime_fraction` matches.
 #[must_use]
 pub fn matches_route(matches: &RouteMatch, head: &RequestHead, random_value: u64) -> bool {
     matches_path(&matches.path, matches.case_sensitive, head)

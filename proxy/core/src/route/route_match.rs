@@ -35,8 +35,8 @@ pub struct MatchedRoute {
     weighted: Option<u32>,
 }
 
-/// Finds the route for a request. `random_value` is the request's random value, and `internal` is true for an internal
-/// client.
+/// Finds the route for a request. `random_value` is drawn once per request and decides `runtime_fraction` matches and
+/// the weighted cluster. `internal` is true for an internal client.
 #[must_use]
 pub fn find(
     configuration: &Arc<RouteConfiguration>,
@@ -71,7 +71,7 @@ pub fn find_with(
     let Some(host) = configuration.domains().find(authority) else {
         return Lookup::NoVirtualHost;
     };
-    // The index is valid, because it comes from this configuration's domain index.
+    // Indexing cannot panic, because `host` comes from the domain lookup in the same configuration.
     let virtual_host = &configuration.virtual_hosts[host];
     let host = u32::try_from(host).unwrap_or(u32::MAX);
     let requires_tls = match virtual_host.require_tls {
@@ -230,7 +230,8 @@ impl MatchedRoute {
         labels
     }
 
-    /// Returns the resource from which the route was generated, or else that of the virtual host.
+    /// Returns the resource from which the route was generated. Falls back to the resource from which the virtual host
+    /// was generated.
     #[must_use]
     pub fn origin(&self) -> Option<&Origin> {
         self.route()
@@ -239,7 +240,7 @@ impl MatchedRoute {
             .or(self.virtual_host().origin.as_ref())
     }
 
-    /// Returns the retry policy of the route, or else that of the virtual host.
+    /// Returns the route's retry policy, falling back to the virtual host's retry policy.
     #[must_use]
     pub fn retry_policy(&self) -> Option<&Arc<RetryPolicy>> {
         self.forward()?
@@ -248,7 +249,8 @@ impl MatchedRoute {
             .or(self.virtual_host().retry_policy.as_ref())
     }
 
-    /// Returns the mirroring policies of the most specific level that has any.
+    /// Returns the mirroring policies of the route. If the route has none, falls back to the virtual host and then to
+    /// the route configuration.
     #[must_use]
     pub fn mirrors(&self) -> &[Mirror] {
         let route_mirrors = self.forward().map_or(&[][..], |forward| &forward.mirrors);
@@ -262,7 +264,8 @@ impl MatchedRoute {
         .unwrap_or(&[])
     }
 
-    /// Returns the filter overrides, from the most to the least specific level.
+    /// Returns the filter overrides of each level, most specific first: weighted cluster, route, virtual host and route
+    /// configuration.
     pub fn overrides(&self) -> impl Iterator<Item = &FilterOverrides> {
         self.weighted()
             .map(|weighted| &weighted.filters)
@@ -287,8 +290,8 @@ impl MatchedRoute {
             .find_map(|level| level.local_rate_limit.as_ref())
     }
 
-    /// Returns the CORS policies, most specific first: the filter overrides, or else the deprecated `cors` fields of
-    /// the route and virtual host.
+    /// Returns the CORS policies, most specific first. They come from the filter overrides or, if no override has a
+    /// CORS policy, from the deprecated `cors` fields of the route and the virtual host.
     #[must_use]
     pub fn cors(&self) -> Vec<&Arc<CorsPolicy>> {
         let by_filter: Vec<_> = self

@@ -21,7 +21,7 @@ pub struct Trace {
 pub struct TraceStep {
     /// The examined item, such as `virtual host reviews:9080` or `route 2 (canary)`.
     pub subject: String,
-    /// The result of examining it.
+    /// The result of examining the item.
     pub result: String,
     /// The resource from which the item was generated.
     pub origin: Option<Origin>,

@@ -15,7 +15,8 @@ use crate::planted;
 pub struct PoolView {
     /// Whether a connection can accept a stream immediately.
     pub ready: bool,
-    /// Number of streams that the connections being opened will accept (1 each for HTTP/1).
+    /// The total number of streams that the connections still being opened will accept. An HTTP/1 connection accepts
+    /// one stream.
     pub connecting_capacity: u32,
     /// Number of pending requests.
     pub pending: u32,
@@ -105,9 +106,9 @@ pub fn attach(cluster: &ClusterState, host: &Arc<Host>, priority: Priority) -> O
     })
 }
 
-/// Returns a permit if the pool should open a connection: the connections being opened do not cover the pending
-/// requests, and the limits allow another. A pool without connections may always open one, because its requests would
-/// otherwise wait forever.
+/// Returns a permit if the pool should open a connection. A connection is opened if the pending requests exceed the
+/// capacity of the connections still being opened, and the limits allow another connection. A pool without connections
+/// may open its first connection regardless of the limits, because its requests would otherwise wait forever.
 #[must_use]
 pub fn connect(
     cluster: &ClusterState,

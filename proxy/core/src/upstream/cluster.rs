@@ -21,8 +21,8 @@ use crate::time::Nanos;
 /// evicts hosts that were not used within its cleanup interval.)
 const MAX_ORIGINAL_DESTINATIONS: usize = 4096;
 
-/// The runtime state of one cluster. A configuration or endpoint update creates a new state that shares hosts, circuit
-/// breaker counts, statistics and the outlier detector with the previous one.
+/// The runtime state of one cluster. A configuration or endpoint update creates a new state. The new state shares its
+/// hosts, circuit breaker counts, statistics and outlier detector with the previous state.
 #[derive(Debug)]
 pub struct ClusterState {
     /// The cluster configuration.
@@ -42,7 +42,7 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
-    /// Creates the state for `config` and `endpoints`, reusing what it can from `previous`.
+    /// Creates the state for `config` and `endpoints`, reusing as much of `previous` as possible.
     #[must_use]
     pub fn new(
         config: Arc<Cluster>,
@@ -81,7 +81,8 @@ impl ClusterState {
             }
         });
         if detector.is_none() {
-            // Without a detector, ejected hosts would never be un-ejected.
+            // Outlier detection is disabled, so un-eject all hosts now. Without a detector, they would stay ejected
+            // forever.
             members.iter().for_each(|host| host.monitor.release());
         }
         let counts: Arc<Counts> =
@@ -131,7 +132,7 @@ impl ClusterState {
         host
     }
 
-    /// Reports a result to the outlier detector, and returns the ejection that it caused, if any.
+    /// Reports a result to the outlier detector. Returns the ejection event if the result caused an ejection.
     pub fn report(
         &self,
         host: &Arc<Host>,

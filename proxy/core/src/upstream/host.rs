@@ -97,8 +97,8 @@ impl Host {
         self.monitor.is_ejected()
     }
 
-    /// Returns true if the host was removed from the configuration. Active requests may finish, but no new ones may
-    /// start.
+    /// Returns true if the host was removed from the configuration. Active requests to the host may finish, but no new
+    /// requests may start.
     #[must_use]
     pub fn is_removed(&self) -> bool {
         self.removed.load(Ordering::Relaxed)

@@ -1,5 +1,5 @@
-//! A cluster's hosts, grouped by priority and locality. They keep their configuration order, on which hash rings and
-//! Maglev tables depend.
+//! A cluster's hosts, grouped by priority and locality. The hosts stay in configuration order, because hash rings and
+//! Maglev tables depend on that order.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use crate::time::Nanos;
 /// The hosts of one priority.
 #[derive(Clone, Debug, Default)]
 pub struct PriorityHosts {
-    /// The hosts, with those of each locality stored contiguously.
+    /// The hosts. The hosts of each locality are stored contiguously.
     pub hosts: Vec<Arc<Host>>,
     /// The localities.
     pub localities: Vec<LocalityHosts>,
@@ -35,7 +35,8 @@ pub struct LocalityHosts {
 pub struct HostSet {
     /// The hosts of each priority.
     pub priorities: Vec<PriorityHosts>,
-    /// Percentage by which the healthy fraction of a priority or locality is multiplied to get its availability.
+    /// The overprovisioning factor in percent. The availability of a priority or locality is its fraction of healthy
+    /// hosts multiplied by this factor.
     pub overprovisioning_factor: u32,
     /// Whether the health of a priority is computed from host weights instead of host counts.
     pub weighted_priority_health: bool,

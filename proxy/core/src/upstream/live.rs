@@ -12,8 +12,8 @@ use crate::outlier_detection::EjectionEvent;
 use crate::planted;
 use crate::time::Nanos;
 
-/// A cluster whose runtime state is created on first use. A proxy that knows a thousand services but calls only five of
-/// them builds state for only those five.
+/// A cluster whose runtime state is created on first use. If a proxy has configuration for a thousand services but
+/// calls only five of them, it builds state for only those five.
 #[derive(Debug)]
 struct Slot {
     config: Arc<Cluster>,
@@ -21,8 +21,8 @@ struct Slot {
     state: OnceLock<Arc<ClusterState>>,
 }
 
-/// The active configuration and the runtime state of its clusters. Its structure is immutable and it is replaced
-/// atomically, so its routes, clusters and endpoints are consistent with each other.
+/// The active configuration and the runtime state of its clusters. A `LiveConfig` is never restructured in place. Each
+/// update replaces it atomically, so its routes, clusters and endpoints are consistent with each other.
 #[derive(Debug)]
 pub struct LiveConfig {
     snapshot: Snapshot,
@@ -55,7 +55,7 @@ impl LiveConfig {
         if planted::is_enabled(planted::Bug::NonAtomicSubsetSwitch)
             && !self.snapshot.routes.is_empty()
         {
-            // Planted bug: apply the routes now, and the clusters that they newly refer to only with the next update.
+            // Planted bug: apply the new routes now, but delay the newly referenced clusters until the next update.
             let mut clusters = BTreeMap::clone(&snapshot.clusters);
             clusters.retain(|name, _| {
                 self.snapshot.clusters.contains_key(name) || self.is_routed_to(name)
@@ -93,8 +93,8 @@ impl LiveConfig {
                     }
                     _ => {
                         let state = OnceLock::new();
-                        // Build the state eagerly if the cluster is in use, or if it uses slow start, which depends on
-                        // when hosts were added.
+                        // Build the state eagerly if the cluster is in use or uses slow start. Slow start depends on
+                        // the time at which each host was added, so that time must be recorded now.
                         if let Some(old) = previous.and_then(|slot| slot.state.get()) {
                             let _ = state.set(Arc::new(ClusterState::new(
                                 cluster.clone(),

@@ -6,7 +6,7 @@ macro_rules! counters {
     (@name $name:ident) => { stringify!($name) };
     (@name $name:ident $text:literal) => { $text };
     ($($name:ident $(= $text:literal)? $doc:literal;)*) => {
-        /// Counters of a cluster; each has Envoy's name after `cluster.NAME.`.
+        /// The counters of a cluster. Each name is the part of Envoy's stat name that follows `cluster.NAME.`.
         #[derive(Debug, Default)]
         pub struct ClusterStats {
             $(#[doc = $doc] pub $name: AtomicU64,)*

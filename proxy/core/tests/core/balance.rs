@@ -126,8 +126,8 @@ fn twox(text: &str) -> u64 {
     twox_hash::XxHash64::oneshot(0, text.as_bytes())
 }
 
-/// Returns true if each host is always within three picks of its weighted share. Picks with equal deadlines can come in
-/// any order, which depends on rounding in Envoy too.
+/// Returns true if each host is always within three picks of its weighted share. The exact sequence is not checked,
+/// because the order of picks with equal deadlines depends on floating-point rounding, in Envoy as well as here.
 fn is_even(sequence: &str) -> bool {
     let sum: u32 = WEIGHTS.iter().sum();
     let mut picks = [0u32; 8];
@@ -140,10 +140,11 @@ fn is_even(sequence: &str) -> bool {
     })
 }
 
-/// The cycle has 18 requests, and only its starting point is random.
+/// The round-robin cycle has 18 requests, which is the sum of the weights. Only the starting point within the cycle is
+/// random.
 #[test]
 fn weighted_round_robin_matches_envoy() {
-    // Check `is_even` against a cycle recorded from Envoy 1.40, and against one that no EDF schedule produces.
+    // Check that `is_even` accepts a cycle recorded from Envoy 1.40, and rejects a cycle that no EDF schedule produces.
     assert!(is_even(&"136236045712366326".repeat(4)));
     assert!(!is_even("666662333322110457"));
     for seed in 0..20 {
@@ -173,7 +174,8 @@ fn edf_gives_aaab() {
         .filter_map(|_| edf.next(|index| weights[index as usize]))
         .map(|index| if index == 0 { 'A' } else { 'B' })
         .collect();
-    // Thirds do not add up exactly in floating point, in Envoy either, so the position of B within a cycle varies.
+    // A's deadlines are sums of 1/3, which are not exact in floating point. As in Envoy, the position of B within a
+    // cycle therefore varies.
     assert!(sequence.starts_with("AABA"), "{sequence}");
     for four in sequence.as_bytes().chunks(4) {
         let others = four.iter().filter(|pick| **pick == b'B').count();
@@ -182,7 +184,7 @@ fn edf_gives_aaab() {
 }
 
 proptest! {
-    /// Over whole cycles, each entry gets its share of the picks, and it never deviates far from that share in between.
+    /// Over whole cycles, each entry gets its share of the picks. Within a cycle, no entry deviates far from its share.
     #[test]
     fn edf_keeps_proportions(weights in prop::collection::vec(1u32..20, 1..8)) {
         let sum: u32 = weights.iter().sum();
@@ -201,7 +203,8 @@ proptest! {
         }
     }
 
-    /// Starting at a later position is equivalent to making that many picks, except for the order of equal deadlines.
+    /// Starting the schedule at position n is equivalent to starting at 0 and making n picks, except for the order of
+    /// entries with equal deadlines.
     #[test]
     fn edf_can_start_at_any_position(weights in prop::collection::vec(1u32..20, 1..8), turns in 0u64..500) {
         let weights: Vec<f64> = weights.into_iter().map(f64::from).collect();
@@ -230,7 +233,7 @@ proptest! {
         }
     }
 
-    /// With panic mode enabled, a request gets a host whenever the cluster has any.
+    /// With panic mode enabled, a request gets a host whenever the cluster has at least one host.
     #[test]
     fn panic_always_finds_a_host(
         priorities in prop::collection::vec((0usize..3, 0usize..3, 0usize..3), 1..4),
@@ -367,9 +370,10 @@ fn panic_requires_low_health_and_low_total_availability() {
     };
     assert_eq!(view(50.0, &[(4, 0, 6)]).panic, [true]);
     assert_eq!(view(50.0, &[(5, 0, 5)]).panic, [false]);
-    // With overprovisioning, 72% healthy hosts are fully available, so there is no panic at any threshold.
+    // With overprovisioning, a priority is fully available if at least 72% of its hosts are healthy, so it does not
+    // enter panic mode at any threshold.
     assert_eq!(view(90.0, &[(75, 0, 25)]).panic, [false]);
-    // The second priority compensates for the first.
+    // The second priority takes the load that the first priority cannot serve, so neither enters panic mode.
     assert_eq!(view(50.0, &[(1, 0, 9), (10, 0, 0)]).panic, [false, false]);
     // Zero disables panic.
     assert_eq!(view(0.0, &[(0, 0, 10)]).panic, [false]);
@@ -425,7 +429,8 @@ fn random_and_idle_least_request_are_uniform() {
     }
 }
 
-/// With two random picks with replacement, the busier of two hosts is selected only if it is picked both times.
+/// Least request samples two hosts with replacement. The busier of two hosts is therefore selected only if it is
+/// sampled both times.
 #[test]
 fn least_request_picks_two_with_replacement() {
     let cluster = state(Cluster {
@@ -454,7 +459,8 @@ fn weighted_least_request_accounts_for_active_requests() {
     let cluster = state(config);
     let counts = tally(&cluster, 9_000, 5);
     assert!(counts[&address(1)].abs_diff(6_000) <= 1, "{counts:?}");
-    // With three active requests, the heavier host has half the effective weight of the other.
+    // With three active requests, the host with the higher configured weight has half the effective weight of the other
+    // host.
     let heavy = cluster
         .members
         .iter()

@@ -116,7 +116,8 @@ fn third_request_overflows_one_connection_and_one_pending() {
     else {
         panic!("the first request should be queued and open a connection");
     };
-    // Once connected, the first request uses the connection. The next is queued without opening another.
+    // Once the connection is established, the first request uses it. The second request is queued without opening
+    // another connection.
     drop(first);
     pool.connections = 1;
     let Admission::Wait(second, None) = admit(&cluster, &host, Priority::Default, pool) else {

@@ -1,6 +1,6 @@
-//! A test driver without sockets. It simulates HTTP/1 connection pools in which a test or a random generator controls
-//! connecting, responding and closing. It performs effects as the proxy does, and checks the invariants after every
-//! step.
+//! A test driver without sockets. The driver simulates HTTP/1 connection pools. A test or a random generator decides
+//! when connections open, respond and close. The driver performs effects as the proxy does, and checks the invariants
+//! after every step.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -445,8 +445,8 @@ impl Driver {
         self.on(request, Event::RateLimit(response));
     }
 
-    /// Checks that a retry uses a new host if a healthy one exists, and that no attempt starts on a host that was
-    /// removed from the configuration.
+    /// Checks that a retry uses a previously unattempted host if a healthy such host exists, and that no attempt starts
+    /// on a host that was removed from the configuration.
     fn check_attempt(&self, request: usize, cluster: &ClusterState, host: &Arc<Host>) {
         let current = self
             .live
@@ -512,8 +512,8 @@ impl Driver {
         self.check_limits();
     }
 
-    /// Checks that no limit is exceeded. The connection limit may be exceeded by one per host whose pool had no
-    /// connection.
+    /// Checks that no limit is exceeded. The connection limit may be exceeded by one connection per host, because an
+    /// empty pool may always open a connection.
     pub fn check_limits(&self) {
         for cluster in self.live.in_use() {
             let breaker = &cluster.breaker;

@@ -510,7 +510,7 @@ fn cors() {
         format_response(&driver, request),
         "200 - cors_response\naccess-control-allow-credentials: true\naccess-control-allow-headers: h\naccess-control-allow-methods: GET,POST\naccess-control-allow-origin: http://a\naccess-control-expose-headers: e\naccess-control-max-age: 10\ncontent-length: 0",
     );
-    // A preflight request from another origin is forwarded.
+    // A preflight request from an origin that the CORS policy does not allow is forwarded to the upstream.
     let request = driver.begin(request_for(Method::OPTIONS, "http://b"), true);
     assert_eq!(driver.requests[request].attempts.len(), 1);
 }

@@ -212,7 +212,7 @@ fn retry_conditions_match_only_their_failures() {
     }
 }
 
-/// A retry counts against the circuit breaker until its response arrives, not only during backoff.
+/// A retry counts against the circuit breaker during its backoff and also afterwards, until its response arrives.
 #[test]
 fn in_flight_retries_count_against_the_limit() {
     let mut action = forward("c");
@@ -294,7 +294,8 @@ fn a_delay_comes_before_an_abort() {
     driver.close();
 }
 
-/// Delays and aborts are independent, so the four combinations occur with the product of their probabilities.
+/// Delays and aborts are independent, so the probability of each of the four combinations is the product of the
+/// individual probabilities.
 #[test]
 fn delays_and_aborts_are_independent() {
     let fault = HttpFilter::Fault {
@@ -401,7 +402,7 @@ fn global_rate_limit_follows_service_response() {
     assert_eq!(reply.status.as_u16(), 429);
     assert_eq!(reply.headers["x-envoy-ratelimited"], "true");
     assert_eq!(reply.flags, Flags::RATE_LIMITED);
-    // The service times out, and `failure_mode_deny` rejects the request.
+    // The call to the rate limit service times out, and `failure_mode_deny` rejects the request.
     let late = driver.get("/");
     driver.advance(Duration::from_millis(20));
     assert_eq!(status(&driver, late), Some(500));
@@ -472,7 +473,7 @@ fn ejection_causes_local_reply_that_names_its_origin() {
     let mut driver = driver_of(vec![with_outlier_detection], forward("c"), Vec::new());
     let request = driver.get("/");
     driver.respond(request, 500, &[], true);
-    // With panic mode disabled, no host is left.
+    // With panic mode disabled, no host can be selected.
     let rejected = driver.get("/");
     let reply = &driver.requests[rejected].replies[0];
     assert_eq!(reply.flags, Flags::NO_HEALTHY_UPSTREAM);

@@ -48,7 +48,7 @@ fn token(claims: Value) -> String {
     format!("{message}.{}", BASE64.encode(signed))
 }
 
-/// Authenticates a request with the given query string, and returns the number of headers that it has afterwards.
+/// Authenticates a request with the given query string, and returns the number of request headers after authentication.
 fn header_count_after_auth(
     rules: &JwtAuthentication,
     query: &str,

@@ -120,7 +120,8 @@ fn ejection_time_grows_and_decays() {
         }
         assert_eq!(now.since(ejected_at), Duration::from_secs(expected_secs));
     };
-    // Each ejection happens at a sweep, so it lasts whole intervals: 30 s, 60 s, then the maximum of 70 s.
+    // Each ejection starts at the time of a sweep, so it lasts a whole number of sweep intervals: 30 s, 60 s, then the
+    // maximum of 70 s.
     expect_ejection_for(30);
     expect_ejection_for(60);
     expect_ejection_for(70);
@@ -182,7 +183,7 @@ fn gateway_and_local_failures_are_counted_separately() {
     let all = hosts(&cluster);
     let report =
         |host: &Arc<Host>, outcome| cluster.report(host, outcome, Nanos::ZERO, &mut rng(0));
-    // The 500 in between resets the gateway failure count.
+    // The 500 response between the gateway failures resets the count of consecutive gateway failures.
     for status in [503, 503, 500, 502, 504] {
         assert!(report(&all[0], Outcome::Status(status)).is_none());
     }
@@ -322,8 +323,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// An ejection never exceeds the cap. Hosts are un-ejected only by sweeps, neither before their ejection expires
-    /// nor later than the first sweep after that.
+    /// The number of ejected hosts never exceeds the cap after an ejection. A host is un-ejected by the first sweep
+    /// after its ejection expires, and at no other time.
     #[test]
     fn ejections_stay_within_bounds(
         count in 1u8..30,

@@ -1,4 +1,5 @@
-//! Checks that each planted bug violates a property that otherwise holds, within a fixed number of seeds.
+//! Checks that enabling each planted bug violates a property that holds without the bug. The violation must be found
+//! within a fixed number of seeds.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -136,7 +137,7 @@ fn every_planted_bug_is_found() {
         (Bug::BudgetOverflow, retries_stay_within_budget),
         (Bug::NonAtomicSubsetSwitch, update_is_atomic),
     ];
-    // These bugs need TLS and servers, so the simulator covers them.
+    // Detecting these bugs requires TLS and control plane servers, so the simulator covers them instead of this test.
     let simulator_only = [
         Bug::AnyServerIdentity,
         Bug::NoRenewal,

@@ -140,7 +140,8 @@ fn actions_generate_descriptors() {
 }
 
 proptest! {
-    /// Over any period, a bucket allows at most its initial tokens plus those that were refilled.
+    /// Over any period, a bucket allows at most as many requests as it had tokens initially, plus the tokens that were
+    /// refilled.
     #[test]
     fn bucket_allows_at_most_its_tokens(
         max in 1u32..20,

@@ -139,8 +139,8 @@ proptest! {
     }
 }
 
-/// Each policy requires GET and one unique condition, and only the last policy matches. The time limit is the same as
-/// in the `speed` tests.
+/// Each policy requires the GET method and has one condition that no other policy has. Only the last policy matches.
+/// The time limit is the same as in the `speed` tests.
 #[test]
 fn hundred_policies_evaluate_quickly() {
     let get = StringMatcher {

@@ -195,7 +195,7 @@ fn headers_match_like_envoy() {
     };
     let request = head("/", &[("x-a", "1"), ("x-a", "2"), ("x-n", "42")]);
     for (matcher, expected) in [
-        // One matching value of several is sufficient.
+        // If a header has several values, it is sufficient that one value matches.
         (HeaderMatcher::new("X-A", exact("1")), true),
         (HeaderMatcher::new("x-a", exact("2")), true),
         (HeaderMatcher::new("x-a", exact("3")), false),
@@ -309,8 +309,8 @@ fn weighted(weights: &[u32]) -> Vec<WeightedCluster> {
 }
 
 proptest! {
-    /// Every value modulo the total weight selects exactly one cluster, and each cluster is selected by as many values
-    /// as its weight.
+    /// Each random value from 0 to the total weight (exclusive) selects exactly one cluster. The number of values that
+    /// select a cluster equals the cluster's weight.
     #[test]
     fn weights_are_exact(weights in prop::collection::vec(0u32..50, 1..6)) {
         let clusters = weighted(&weights);

@@ -4,8 +4,8 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::decode::{BodyError, Step};
 
-/// Maximum length of a chunk size line, including extensions. Extensions are not needed in practice and have been used
-/// for flooding (CVE-2023-39326).
+/// Maximum length of a chunk size line, including chunk extensions. Extensions are not needed in practice, and
+/// attackers have used them to flood servers with data (CVE-2023-39326).
 const MAX_SIZE_LINE_BYTES: usize = 256;
 /// Maximum total size of the trailers, equal to the limit for a head.
 const MAX_TRAILER_BYTES: usize = 60 * 1024;
@@ -66,7 +66,7 @@ fn size_of(line: &[u8]) -> Result<u64, BodyError> {
     Ok(size)
 }
 
-/// Decodes the next part of the body from `buffer` and returns it with the new state.
+/// Decodes the next part of the body from `buffer`. Returns the new decoder state and the decoded part.
 pub(super) fn step(state: Chunked, buffer: &mut BytesMut) -> Result<(Chunked, Step), BodyError> {
     let mut state = state;
     loop {

@@ -1,5 +1,5 @@
-//! HTTP/1.1 upstream connection. It carries one request at a time and is driven by the task that awaits the response.
-//! It has no task of its own: while it is idle, its owner monitors it with [`Connection::poll_idle`].
+//! An HTTP/1.1 upstream connection. The connection carries one request at a time. It has no task of its own: the task
+//! that awaits the response drives it, and the owner of an idle connection monitors it with [`Connection::poll_idle`].
 
 use std::any::Any;
 use std::future::Future;
@@ -24,7 +24,7 @@ use crate::net::Stream;
 
 /// Body chunks are coalesced up to this size before they are written.
 const WRITE_COALESCE_BYTES: usize = 16 * 1024;
-/// Maximum number of 1xx responses before the final response. More are treated as abuse.
+/// Maximum number of 1xx responses before the final response. An upstream that sends more is treated as abusive.
 const MAX_INFORMATIONAL: u32 = 16;
 
 /// The reason that a request got no response.
@@ -85,7 +85,7 @@ pub struct UpstreamResponse {
     pub headers: Headers,
     /// Response body.
     pub body: Body,
-    /// For status 101, the connection and the bytes already read from it.
+    /// For status 101 (Switching Protocols), the connection and the bytes already read from it.
     pub upgrade: Option<(Stream, BytesMut)>,
 }
 
@@ -96,7 +96,7 @@ struct Outgoing {
 }
 
 impl Outgoing {
-    /// Writes as much of the body as is available and the connection accepts. Returns `Ready` when the whole body is
+    /// Writes the available body data until the connection accepts no more. Returns `Ready` when the whole body is
     /// written.
     fn poll(
         &mut self,
@@ -333,7 +333,8 @@ impl Incoming {
         }
     }
 
-    /// Completes the response and returns the connection to its pool if no data is left on it.
+    /// Completes the response. Returns the connection to its pool if the request was sent completely and no unread data
+    /// is left on the connection.
     fn finish(&mut self) {
         let Some(connection) = self.connection.take() else {
             return;

@@ -65,7 +65,7 @@ fn content_length(headers: &Headers) -> Option<u64> {
 }
 
 /// Writes a response head and returns the body's framing. `body_length` is the length of the body, if known. The
-/// encoder chooses the framing itself and uses the message's framing headers only to learn the length.
+/// encoder chooses the framing itself. It reads the framing headers in `headers` only to learn the body's length.
 pub(super) fn response_head(
     output: &mut Vec<u8>,
     status: StatusCode,
@@ -114,7 +114,7 @@ pub(super) fn response_head(
     framing
 }
 
-/// Writes a request head in origin form and returns the body's framing.
+/// Writes a request head whose target is in origin form (path and query), and returns the body's framing.
 pub(super) fn request_head(
     output: &mut Vec<u8>,
     head: &RequestHead,
@@ -132,7 +132,8 @@ pub(super) fn request_head(
     let framing = if let Some(length) = content_length(&head.headers) {
         Framing::Length(length)
     } else if !has_body {
-        // Other methods may carry a body, so state explicitly that there is none.
+        // The methods listed here normally have no body. For any other method, send `content-length: 0` to state that
+        // there is no body.
         let bodiless = matches!(
             head.method,
             Method::GET | Method::HEAD | Method::DELETE | Method::TRACE | Method::CONNECT
@@ -185,7 +186,7 @@ pub(super) fn body_chunk(
             Ok(())
         }
         Framing::Chunked => {
-            // An empty chunk would terminate the body.
+            // Skip empty data, because an empty chunk would terminate the body.
             if !data.is_empty() {
                 let _ = write!(output, "{:x}\r\n", data.len());
                 output.extend_from_slice(data);

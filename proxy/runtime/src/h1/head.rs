@@ -1,5 +1,5 @@
 //! HTTP/1.1 head parsing, size limits and framing (RFC 9112 §6.3). Ambiguous framing is rejected wherever the RFC
-//! permits it.
+//! permits rejection.
 
 use std::mem::MaybeUninit;
 
@@ -70,8 +70,8 @@ impl HeadError {
     }
 }
 
-/// Incremental search for the end of a head. It does not rescan bytes, so input that trickles in costs no more than a
-/// burst.
+/// An incremental search for the end of a head. The search never rescans bytes, so a head that arrives in many small
+/// pieces costs no more than a head that arrives at once.
 #[derive(Clone, Copy, Debug)]
 pub struct HeadEnd {
     scanned: usize,
@@ -88,7 +88,7 @@ impl HeadEnd {
         }
     }
 
-    /// Returns the length of the head at the start of `buffer`, or `None` if it is incomplete.
+    /// Returns the length of the head at the start of `buffer`, or `None` if the head is incomplete.
     ///
     /// # Errors
     /// Fails if the head exceeds the size limit.
@@ -230,11 +230,11 @@ pub fn has_token(headers: &Headers, name: &HeaderName, token: &str) -> bool {
 
 /// A `Connection` header that lists this many header names or more is rejected, as in Envoy.
 const MAX_CONNECTION_TOKENS: usize = 10;
-/// Headers that `Connection` must not list. They identify the client to the next hop, so a client that had them
-/// stripped could be mistaken for another.
+/// The headers that `Connection` must not list. A proxy strips the listed headers, and these headers identify the
+/// client to the next hop. Without them, the next hop could mistake the client for a different client.
 const PROTECTED_HEADERS: [&str; 3] = ["x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
 
-/// Returns true if `Connection` lists only headers that a client is allowed to have stripped.
+/// Returns true if the client may ask for the removal of every header that `Connection` lists.
 fn connection_header_is_valid(headers: &Headers) -> bool {
     for (index, name) in tokens(headers, &CONNECTION).enumerate() {
         let forwarded = PROTECTED_HEADERS
@@ -373,7 +373,7 @@ pub fn take_expect_continue(headers: &mut Headers) -> bool {
 }
 
 /// Percent-encodes the characters that are invalid in a URI but that some clients, such as Prometheus, leave unescaped.
-/// Browsers encode them in the same way.
+/// Browsers percent-encode these characters in the same way.
 #[must_use]
 pub fn escape_target(target: &[u8]) -> Bytes {
     let mut escaped = BytesMut::with_capacity(target.len() + 16);
@@ -423,7 +423,7 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
         StatusCode::from_u16(code).map_err(|_| HeadError::Malformed("the status is malformed"))?;
     let headers = headers_from(head, parsed.headers)?;
     let framing = framing(&headers)?;
-    // 1xx and 204 responses have no body (RFC 9110 §8.6). Declaring one makes the framing ambiguous.
+    // 1xx and 204 responses have no body (RFC 9110 §8.6). If such a response declares a body, its framing is ambiguous.
     if (status.is_informational() || status == StatusCode::NO_CONTENT)
         && matches!(framing, Framing::Chunked | Framing::Length(1..))
     {

@@ -26,8 +26,8 @@ use crate::net::Stream;
 use crate::poll_on_wake::PollOnWake;
 use crate::tunnel;
 
-/// Time allowed between the first and the last byte of a request head. Envoy has no such limit by default. It guards
-/// against slowloris attacks, and legitimate clients never need a minute.
+/// Time allowed between the first and the last byte of a request head. This timeout guards against slowloris attacks.
+/// Envoy has no such timeout by default, but legitimate clients never need a minute to send a head.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum amount of pipelined data that is read ahead. The rest stays in the kernel's buffer.
 const MAX_READ_AHEAD_BYTES: usize = 64 * 1024;
@@ -54,7 +54,7 @@ pub struct Request {
 pub struct Reply {
     /// The response to send.
     pub response: Response,
-    /// For status 101, the upstream connection and the bytes already read from it.
+    /// For status 101 (Switching Protocols), the upstream connection and the bytes already read from it.
     pub upgrade: Option<(Stream, BytesMut)>,
     /// True if the connection must close after this response.
     pub close: bool,
@@ -90,8 +90,8 @@ struct Shared {
     decoder: Decoder,
     expects_continue: bool,
     failed: Option<BodyError>,
-    /// Sequence number of the current request. It stops the body of an earlier request from reading this request's
-    /// data.
+    /// The sequence number of the current request. The `Incoming` body of an earlier request has a different number,
+    /// which prevents it from reading the current request's data.
     sequence: u64,
 }
 
@@ -139,7 +139,8 @@ impl Shared {
         error
     }
 
-    /// Returns `Ready` when the client disconnects. Meanwhile it reads ahead, up to `MAX_READ_AHEAD_BYTES`.
+    /// Returns `Ready` when the client disconnects. Until then, this method reads input ahead, up to
+    /// `MAX_READ_AHEAD_BYTES`.
     fn poll_disconnected(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.transport.input.len() < MAX_READ_AHEAD_BYTES {
             match ready!(self.transport.poll_fill(context)) {
@@ -285,7 +286,8 @@ async fn write_body(
                     Poll::Ready(Ok(())) => {}
                     Poll::Ready(Err(_)) => return Poll::Ready(WriteResult::Aborted),
                     Poll::Pending if complete => {
-                        // A stalled client must not keep its slot on a shared upstream connection.
+                        // Drop the body, so that a stalled client does not keep its stream slot on a shared upstream
+                        // connection.
                         body = Body::Empty;
                         return Poll::Pending;
                     }
@@ -297,7 +299,8 @@ async fn write_body(
                     return Poll::Ready(WriteResult::Complete);
                 }
             }
-            // `shared` must not be borrowed here: the response body may be the request body, echoed.
+            // `shared` must not be borrowed here. If the handler echoes the request body as the response body, polling
+            // the body borrows `shared` too.
             match Pin::new(&mut body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => {
                     if let Ok(data) = frame.into_data()
@@ -318,7 +321,8 @@ async fn write_body(
                     complete = true;
                 }
                 Poll::Ready(Some(Err(_))) => {
-                    // The response cannot be completed. Resetting the connection signals that to the client.
+                    // The response cannot be completed. Resetting the connection tells the client that the response is
+                    // incomplete.
                     let _ = shared.borrow_mut().transport.poll_flush(context);
                     return Poll::Ready(WriteResult::Aborted);
                 }
@@ -482,7 +486,7 @@ where
                 &mut tunnel::NoopCounter,
             )
             .await;
-            // Dropping the body ends its exchange, which must last as long as the tunnel.
+            // Drop the body only now. Dropping it ends the exchange, and the exchange must last as long as the tunnel.
             drop(body);
             return Ended::Upgraded;
         }

@@ -17,7 +17,7 @@ thread_local! {
     static SCRATCH: RefCell<Box<[u8]>> = RefCell::new(vec![0_u8; READ_BYTES].into_boxed_slice());
 }
 
-/// A connection with its input and output buffers. Neither holds memory while the connection is idle.
+/// A connection with its input and output buffers. Neither buffer holds memory while the connection is idle.
 pub struct Transport {
     io: Stream,
     /// Bytes that have been read but not yet parsed.
@@ -70,7 +70,7 @@ impl Transport {
     /// Writes all pending output.
     ///
     /// # Errors
-    /// Returns the connection's I/O error, or `WriteZero` if it accepts no bytes.
+    /// Returns the connection's I/O error, or `WriteZero` if the connection accepts no bytes.
     pub fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.sent < self.output.len() {
             let written =

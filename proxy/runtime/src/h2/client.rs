@@ -31,7 +31,8 @@ use crate::net::Stream;
 /// Maximum number of reads per poll, so that other tasks on the worker are not starved.
 const MAX_READS_PER_POLL: u32 = 4;
 /// How long an upstream may leave its connection window at zero before the connection counts as stalled. The threshold
-/// is longer than a usual round trip. A false positive only causes one more connection to be opened.
+/// is longer than a usual round trip. If a healthy connection is wrongly considered stalled, the only cost is one more
+/// connection.
 const WINDOW_STALL_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// Handle for sending requests on a connection.
@@ -40,7 +41,7 @@ pub struct Sender(Shared);
 
 impl Drop for Sender {
     fn drop(&mut self) {
-        // Wake the driver, which exits once the last handle is gone.
+        // Wake the driver, which exits once the last handle to the connection is dropped.
         self.0.borrow_mut().wake_driver();
     }
 }
@@ -115,8 +116,8 @@ impl Sender {
         self.0.borrow().is_open()
     }
 
-    /// Returns true if the upstream withholds its connection window, so that no request body can be sent. Many servers
-    /// do that while a single handler is not reading its request.
+    /// Returns true if the upstream has stopped replenishing its connection window, so that no request body can be
+    /// sent. Many servers stop replenishing the window as soon as a single handler is not reading its request body.
     pub(crate) fn is_stalled(&self) -> bool {
         let since = self.0.borrow().exhausted_since;
         since.is_some_and(|since| since.elapsed() >= WINDOW_STALL_THRESHOLD)
@@ -202,7 +203,8 @@ impl Future for ResponseFuture {
                     this.stream = None;
                     return Poll::Ready(Err(SendError::Request));
                 }
-                // The body is sent or the stream has failed. Polling the response head reports the outcome.
+                // The request body has been sent completely, or the stream has failed. Polling for the response head
+                // below reports any failure.
                 Poll::Ready(_) => *outgoing = None,
                 Poll::Pending => {}
             }

@@ -1,6 +1,6 @@
-//! HTTP/2 connection state for both roles: frames, streams and flow-control windows. The driver performs the socket
-//! I/O. Stream handlers consume received data and append to the output buffer, which is flushed after all of them have
-//! been polled.
+//! HTTP/2 connection state for both clients and servers: frames, streams and flow-control windows. The driver performs
+//! the socket I/O. Stream handlers consume received data and append to the output buffer. The buffer is flushed after
+//! all handlers have been polled.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -27,9 +27,10 @@ pub const MAX_UNSENT_BYTES: usize = 64 * 1024;
 const MAX_UNSENT_CONTROL_BYTES: usize = 256 * 1024;
 /// Number of locally reset streams that are remembered so that their late frames can be ignored.
 const MAX_REMEMBERED_RESETS: usize = 1024;
-/// Rapid Reset limit (CVE-2023-44487): the maximum number of early resets per `EARLY_RESET_WINDOW`. A reset is early if
-/// its stream has no response and is younger than that window. Each completed response allows one more early reset.
-/// Envoy similarly closes a connection when half of 500 streams are reset within a second of opening.
+/// The Rapid Reset limit (CVE-2023-44487): the maximum number of early resets per `EARLY_RESET_WINDOW`. A reset is
+/// early if the stream has no response yet and was opened less than `EARLY_RESET_WINDOW` ago. Each completed response
+/// allows one more early reset. Envoy has a similar rule: it closes a connection when half of 500 streams are reset
+/// within a second of being opened.
 const MAX_EARLY_RESETS: u32 = 250;
 pub(super) const EARLY_RESET_WINDOW: Duration = Duration::from_secs(1);
 
@@ -124,19 +125,20 @@ pub struct Connection {
     /// ID of the next locally opened stream, or `None` when IDs are exhausted.
     next_stream_id: Option<u32>,
     pub(super) send_window: Window,
-    /// When `send_window` ran out, if the peer has not replenished it since.
+    /// The time at which `send_window` reached zero, or `None` if the peer has replenished the window since then.
     pub(super) exhausted_since: Option<Instant>,
     /// DATA bytes received since the last connection-level WINDOW_UPDATE.
     unreported: u32,
     peer: PeerSettings,
     /// Streams that are waiting for the connection window or for output buffer space.
     pub(super) blocked: Vec<u32>,
-    /// The stream that sent DATA last. It is woken last, so that a bulk transfer cannot starve the other streams.
+    /// The stream that sent DATA most recently. This stream is woken after all other blocked streams, so that a bulk
+    /// transfer cannot starve them.
     pub(super) last_sender: u32,
     resets: VecDeque<u32>,
     early_resets: u32,
     early_resets_since: Option<Instant>,
-    /// Last stream ID in the GOAWAY that was sent, if any. Higher streams are not served.
+    /// The last stream ID in the GOAWAY that was sent, if any. Streams with higher IDs are not served.
     goaway_sent: Option<u32>,
     /// True once the peer has sent GOAWAY.
     goaway_received: bool,
@@ -217,8 +219,8 @@ impl Connection {
 
     // ---- Driver interface ----
 
-    /// Reads once and processes the received frames. Returns 0 at EOF. Also returns `Pending` while too much output is
-    /// unsent.
+    /// Reads once and processes the received frames. Returns 0 at EOF. Returns `Pending` if there is no input, and also
+    /// while reading is paused because too much output is unsent.
     pub(super) fn poll_read(
         &mut self,
         context: &mut Context<'_>,
@@ -384,8 +386,8 @@ impl Connection {
         self.ping_acked
     }
 
-    /// Starts a graceful shutdown with a GOAWAY for the maximum stream ID and a PING, so that requests already in
-    /// flight are still served.
+    /// Starts a graceful shutdown by sending a GOAWAY with the maximum stream ID, followed by a PING. Because of the
+    /// maximum ID, requests that are already in flight are still served.
     pub(super) fn start_drain(&mut self) {
         if self.goaway_sent.is_none() {
             self.goaway_sent = Some(frame::MAX_STREAM);
@@ -467,7 +469,8 @@ impl Connection {
 
     // ---- Stream handler interface ----
 
-    /// Returns the number of bytes that a stream may send immediately. If it is 0, the stream must wait to be woken.
+    /// Returns the number of bytes that a stream may send immediately. If the result is 0, the stream must wait to be
+    /// woken.
     pub(super) fn sendable(&mut self, stream_id: u32) -> usize {
         let unsent = self.transport.unsent();
         let Some(stream) = self.streams.get_mut(&stream_id) else {
@@ -477,7 +480,8 @@ impl Connection {
         let buffer_space = MAX_UNSENT_BYTES.saturating_sub(unsent);
         let shared = self.send_window.available().min(buffer_space);
         let limit = stream_window.min(shared).min(self.peer.max_payload);
-        // A stream that is blocked on its own window is woken by its WINDOW_UPDATE and need not be queued.
+        // A stream whose own window is exhausted need not be added to `blocked`, because the WINDOW_UPDATE for that
+        // stream will wake it.
         if stream_window > 0 && limit == 0 && !stream.blocked {
             stream.blocked = true;
             self.blocked.push(stream_id);
@@ -499,7 +503,7 @@ impl Connection {
         }
     }
 
-    /// Returns bytes that were read from a stream to that stream's window.
+    /// Credits `bytes`, which the handler has read from a stream, back to that stream's receive window.
     pub(super) fn consumed(&mut self, stream_id: u32, bytes: usize) {
         if let Some(stream) = self.streams.get_mut(&stream_id)
             && !stream.received
@@ -512,7 +516,8 @@ impl Connection {
         }
     }
 
-    /// Returns the bytes of a DATA frame to the connection window, regardless of what happens to the frame.
+    /// Credits the bytes of a DATA frame back to the connection's receive window, whether the frame is delivered or
+    /// discarded.
     fn replenish(&mut self, bytes: usize) {
         let window = self.options.connection_window;
         if let Some(increment) = flow::report(&mut self.unreported, bytes, window) {
@@ -556,8 +561,8 @@ impl Connection {
             if !stream.sent {
                 self.remember_reset(stream_id, abort_reason);
             } else if !stream.received {
-                // Either the response did not need the rest of the request (§8.1), or the client does not want the rest
-                // of the response.
+                // Reset the stream to stop the peer from sending. A server has responded without needing the rest of
+                // the request (§8.1). A client does not want the rest of the response.
                 let reason = match self.role {
                     Role::Server => Reason::NO_ERROR,
                     Role::Client => Reason::CANCEL,

@@ -32,7 +32,7 @@ impl Window {
         enough
     }
 
-    /// Returns consumed bytes to the window.
+    /// Credits `bytes` that have been consumed back to the window.
     pub fn widen(&mut self, bytes: u32) {
         self.0 += i64::from(bytes);
     }
@@ -49,8 +49,8 @@ impl Window {
     }
 }
 
-/// Adds consumed bytes to `unreported` and returns a WINDOW_UPDATE increment once they reach half the window. That
-/// keeps updates rare without making the sender wait.
+/// Adds the consumed `bytes` to `unreported`. Returns a WINDOW_UPDATE increment once `unreported` reaches half the
+/// window. This threshold keeps updates rare without making the sender wait.
 pub fn report(unreported: &mut u32, bytes: usize, window: u32) -> Option<u32> {
     *unreported = unreported.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
     if *unreported == 0 || *unreported < window / 2 {

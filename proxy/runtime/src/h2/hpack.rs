@@ -60,7 +60,8 @@ pub enum Field {
     Status(StatusCode),
     /// A regular header.
     Header(HeaderName, HeaderValue),
-    /// An invalid field. Its message is rejected, but the connection stays open (RFC 9113 §8.1.1).
+    /// An invalid field. The message that contains the field is rejected, but the connection stays open (RFC 9113
+    /// §8.1.1).
     Malformed(Name),
 }
 

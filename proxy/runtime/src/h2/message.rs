@@ -65,7 +65,7 @@ pub struct Request {
     pub method: Method,
     /// True if `:scheme` is `https`.
     pub https: bool,
-    /// The value of `:authority`, or else of `host`. Empty if both are missing.
+    /// The value of `:authority`, falling back to the `host` header. Empty if both are missing.
     pub authority: HeaderValue,
     /// The `:path` pseudo-header.
     pub path: PathAndQuery,
@@ -297,7 +297,8 @@ impl Block {
     }
 }
 
-/// Joins multiple `Cookie` headers into one. Only HTTP/2 allows them to be split (§8.2.3).
+/// Joins multiple `Cookie` headers into one header. Only HTTP/2 allows the cookies to be split across several headers
+/// (§8.2.3).
 fn join_cookies(headers: &mut Headers) {
     if headers.get_all(COOKIE).nth(1).is_none() {
         return;

@@ -51,7 +51,7 @@ pub struct ServerConfig {
 /// The reason that a connection ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The client closed the connection, or the proxy did after its streams finished.
+    /// The client closed the connection, or the proxy closed it after all streams had finished.
     Closed,
     /// The idle timeout expired.
     TimedOut,
@@ -86,7 +86,8 @@ async fn serve_stream(
         || status == StatusCode::NO_CONTENT
         || status == StatusCode::NOT_MODIFIED;
     let end = bodiless || body.is_end_stream();
-    // Query the body before borrowing the connection, because the body may belong to the same connection.
+    // Query the body before borrowing the connection. The body may belong to the same connection, in which case the
+    // query borrows the connection too.
     let length = body.size_hint().exact();
     {
         let mut connection = handle.connection.borrow_mut();

@@ -1,5 +1,5 @@
-//! HTTP/2 stream state: received data, send window and waker. The owner of a stream's [`Handle`] serves the stream, and
-//! dropping the handle ends it.
+//! HTTP/2 stream state: received data, send window and waker. Whoever owns a stream's [`Handle`] serves the stream.
+//! Dropping the handle ends the stream.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,11 +23,12 @@ use super::message::is_connection_specific;
 use crate::body::Body;
 use crate::h1::BodyError;
 
-/// Maximum number of 1xx responses before the final response. More are treated as abuse.
+/// Maximum number of 1xx responses before the final response. A peer that sends more is treated as abusive.
 const MAX_INFORMATIONAL: u32 = 16;
 
-/// Chunks smaller than `SMALL_CHUNK_BYTES` are appended to the previous chunk, up to `MERGED_CHUNK_BYTES`. A peer may
-/// fill its window with one-byte frames, and each queued chunk has a fixed overhead.
+/// Chunks smaller than `SMALL_CHUNK_BYTES` are appended to the previous chunk, up to `MERGED_CHUNK_BYTES`. Each queued
+/// chunk has a fixed memory overhead, so without merging, a peer that fills its window with one-byte frames would use
+/// far more memory than the window size.
 const SMALL_CHUNK_BYTES: usize = 256;
 const MERGED_CHUNK_BYTES: usize = 16 * 1024;
 
@@ -182,7 +183,7 @@ impl Stream {
         self.queue.push_back(data);
     }
 
-    /// Accounts for received body bytes. Returns false if they violate `Content-Length` (§8.1.1).
+    /// Accounts for received body bytes. Returns false if the body's length contradicts `Content-Length` (§8.1.1).
     pub(super) fn check_length(&mut self, bytes: usize, end: bool) -> bool {
         let Some(remaining) = &mut self.remaining else {
             return true;
@@ -214,7 +215,7 @@ impl Stream {
 /// A connection, shared between its driver and its streams.
 pub type Shared = Rc<RefCell<Connection>>;
 
-/// Owner of a stream. Dropping it releases the stream and resets it if it is unfinished.
+/// The owning handle of a stream. Dropping the handle releases the stream, and resets the stream if it is unfinished.
 pub struct Handle {
     pub(super) connection: Shared,
     pub(super) stream_id: u32,
@@ -393,7 +394,7 @@ impl Outgoing {
         }
     }
 
-    /// Sends as much of the body as is available and flow control allows. Returns `Ready` when all of it is sent.
+    /// Sends the available body data, as far as flow control allows. Returns `Ready` when the whole body has been sent.
     pub(super) fn poll(
         &mut self,
         handle: &Handle,
@@ -401,7 +402,8 @@ impl Outgoing {
     ) -> Poll<Result<(), SendBodyError>> {
         loop {
             if !self.chunk.is_empty() {
-                // Query the body before borrowing the connection, because the body may belong to the same connection.
+                // Query the body before borrowing the connection. The body may belong to the same connection, in which
+                // case the query borrows the connection too.
                 let last = self.body.is_end_stream();
                 let mut borrowed = handle.connection.borrow_mut();
                 let connection = &mut *borrowed;

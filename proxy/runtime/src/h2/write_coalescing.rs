@@ -1,5 +1,6 @@
 //! Write coalescing for HTTP/2. A connection with several streams defers its write until the worker has processed other
-//! pending I/O, so that the streams' output goes out with one system call and one wake-up of the peer.
+//! pending I/O. Meanwhile more streams can add their output, so all of it is sent with one system call and wakes the
+//! peer only once.
 
 use std::future::Future as _;
 use std::pin::pin;
@@ -7,7 +8,7 @@ use std::task::Context;
 
 use super::connection::Connection;
 
-/// Amount of output that is written immediately, because waiting for more would save nothing.
+/// Once this much output is pending, it is written immediately, because waiting for more would save nothing.
 const FLUSH_THRESHOLD_BYTES: usize = 16 * 1024;
 
 /// Write coalescing state of one connection.

@@ -1,6 +1,6 @@
-//! SPIFFE Workload API (X.509 profile). It streams the workload's certificate, key and CA bundle to applications,
-//! including every renewal. Callers are not authenticated: any process that can reach the socket, which is in a pod
-//! volume, acts as the workload.
+//! The SPIFFE Workload API (X.509 profile). It streams the workload's certificate, key and CA bundle to applications,
+//! and sends an update after every renewal. Callers are not authenticated: the socket is in a pod volume, and any
+//! process that can reach the socket can act as the workload.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -25,8 +25,8 @@ use crate::{h2, tls};
 
 /// Path of the socket in Istio pods.
 pub const SOCKET: &str = "/var/run/secrets/workload-spiffe-uds/socket";
-/// Maximum number of connections, and of streams per connection. A process normally has one connection with one or two
-/// streams.
+/// Maximum number of connections, and also the maximum number of streams per connection. A process normally has one
+/// connection with one or two streams.
 const MAX_CALLERS: u32 = 64;
 /// Delay after a failed `accept`, which usually means that file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -43,7 +43,7 @@ pub fn listen(shared: Arc<Shared>, socket: &Path) -> io::Result<()> {
     // Remove a stale socket left by the previous container.
     let _ = std::fs::remove_file(socket);
     let listener = UnixListener::bind(socket)?;
-    // Applications run as different users from the proxy.
+    // Allow all users to connect, because applications do not run as the same user as the proxy.
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o666))?;
     let permits = Arc::new(Semaphore::new(MAX_CALLERS as usize));
     tokio::task::spawn_local(async move {
@@ -138,7 +138,7 @@ fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
                 .filter(|it| *it != last)
             {
                 last = next.clone();
-                // A disconnected caller is detected by the `select!` below.
+                // A send error means that the caller has disconnected. The `select!` below handles that case.
                 let _ = sender.send(next).await;
             }
             tokio::select! {

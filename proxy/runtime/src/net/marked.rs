@@ -7,7 +7,8 @@ use super::{
     ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Resolver, Stream, System, system,
 };
 
-/// Kernel networking with a firewall mark on every outgoing connection and a custom resolver.
+/// A `Net` implementation that uses kernel sockets, sets a firewall mark on every outgoing connection, and has its own
+/// DNS resolver.
 pub struct Marked {
     /// The `SO_MARK` value that exempts a connection from the pod's traffic interception.
     pub mark: u32,

@@ -28,7 +28,7 @@ const TIMEOUT_SECS: (usize, usize) = (5, 30);
 const ATTEMPTS: (usize, usize) = (2, 5);
 
 thread_local! {
-    /// The worker's system resolver. It is loaded on the first lookup, which most proxies never perform.
+    /// The worker's system resolver. It is loaded on the first DNS lookup, because most proxies never perform a lookup.
     static SYSTEM: OnceCell<Rc<Resolver>> = const { OnceCell::new() };
 }
 
@@ -193,7 +193,7 @@ impl Resolver {
                 });
             }
         }
-        // Report `NotFound` only if no query failed, because a failed server might have resolved the name.
+        // Report `NotFound` only if no query failed, because a server that failed to answer might know the name.
         Err(error.unwrap_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, format!("{name} does not exist"))
         }))
@@ -250,7 +250,8 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    // A new, connected socket for each query guards against spoofed responses.
+    // Use a new, connected socket for each query. Its random source port and fixed peer make spoofed responses harder
+    // to inject.
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(&bytes).await?;

@@ -16,8 +16,8 @@ use super::{
 /// Listen backlog. The kernel caps it at `net.core.somaxconn` (4096 since Linux 5.4).
 const BACKLOG: i32 = 4096;
 
-/// Source addresses, one per IP family, that a proxy uses to connect to its own application. They are exempt from
-/// traffic interception.
+/// The source addresses, one per IP family, that a proxy uses to connect to its own application. Connections from these
+/// addresses are exempt from traffic interception.
 const INBOUND_SOURCES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, 6)),
     IpAddr::V6(Ipv6Addr::new(0, 0, 0, 0, 0, 0, 0, 6)),
@@ -64,8 +64,8 @@ fn bind_socket(address: SocketAddr, options: ListenOptions) -> io::Result<Socket
             Ok(())
         };
         if let Err(error) = v4.and(v6) {
-            // This is not fatal: without the `CAP_NET_ADMIN` capability, connections redirected by NAT still report
-            // their original destination.
+            // Making the socket transparent fails if the process lacks a capability such as `CAP_NET_ADMIN`. This is
+            // not fatal, because connections that are redirected by NAT still report their original destination.
             tracing::debug!(%error, %address, "failed to make the listening socket transparent");
         }
     }
@@ -103,9 +103,9 @@ fn original_destination(stream: &TcpStream, local: SocketAddr) -> SocketAddr {
         .map_or(local, unmapped)
 }
 
-/// Switches a host-local connection, such as one from a sidecar to its application, to Reno congestion control. Such a
-/// path has no loss or queueing, but the host's default algorithm would still update its model for every packet. With
-/// BBR, that work is a seventh of the CPU cost of a message.
+/// Switches a host-local connection, such as a connection from a sidecar to its application, to Reno congestion
+/// control. A host-local path has no loss or queueing, but the host's default algorithm would still update its model of
+/// the path for every packet. With BBR, those updates are a seventh of the CPU cost of a message.
 fn use_reno(socket: &impl AsFd) {
     // Reno is built into every kernel and available to unprivileged users.
     let _ = SockRef::from(socket).set_tcp_congestion(b"reno");
@@ -137,9 +137,9 @@ impl Listener for SystemListener {
     }
 }
 
-/// Returns the source address to bind for the destination's IP family. An inbound source address is mapped to its
-/// counterpart in the other family, even if the configuration does not list all pod IPs yet. Otherwise the connection
-/// would be intercepted again and loop forever.
+/// Returns the source address to bind for the destination's IP family. If `source` is one of `INBOUND_SOURCES` and has
+/// the wrong family, returns the inbound source address of the other family, even if the configuration does not list
+/// all pod IPs yet. Without an inbound source address, the connection would be intercepted again and loop forever.
 fn source_for(destination: SocketAddr, source: SocketAddr) -> Option<SocketAddr> {
     if source.is_ipv4() == destination.is_ipv4() {
         return Some(source);
@@ -174,8 +174,8 @@ pub(super) async fn connect(
     {
         let descriptor = socket.as_fd();
         let raw = SockRef::from(&descriptor);
-        // Binding a non-local address needs a transparent socket, and therefore `CAP_NET_ADMIN`. Binding a local
-        // address, such as 127.0.0.6, needs neither.
+        // Binding a non-local address requires a transparent socket, and therefore `CAP_NET_ADMIN`. Binding a local
+        // address, such as 127.0.0.6, works without a transparent socket.
         let transparent = if source.is_ipv4() {
             raw.set_ip_transparent_v4(true)
         } else {

@@ -1,9 +1,9 @@
 //! Write batching: under load, a worker defers small writes and sends them together after it has processed all ready
 //! events.
 //!
-//! A `send` system call executes about as much kernel code as a request executes proxy code, so alternating between the
-//! two evicts both from the CPU caches. Back-to-back sends are cheaper, and a peer on the same host is woken once for
-//! many messages.
+//! The kernel code for a `send` system call is about as large as the proxy code for a request. If a worker alternates
+//! between sending and handling requests, each kind of code evicts the other from the CPU caches. Back-to-back sends
+//! are therefore cheaper. They also wake a peer on the same host only once for many messages.
 
 use std::cell::RefCell;
 use std::io;
@@ -21,17 +21,19 @@ use tokio::task::AbortHandle;
 
 use crate::poll_coalescing;
 
-/// Larger writes are sent immediately, because copying them would cost more than batching saves.
+/// Maximum size of a write that is batched. Larger writes are sent immediately, because copying them would cost more
+/// than batching saves.
 const MAX_MESSAGE_BYTES: usize = 2048;
-/// How long the last message of a closed connection waits for send buffer space. This matches the kernel's
-/// `tcp_fin_timeout`.
+/// How long the last message of a closed connection may wait for space in the kernel's send buffer. The value matches
+/// the kernel's `tcp_fin_timeout`.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Data that a socket has accepted but not yet passed to the kernel. It holds at most one message.
+/// Data that was written to a [`Socket`] but has not yet been passed to the kernel. At most one message is pending per
+/// socket.
 struct Unsent {
     /// The socket. It stays open as long as `bytes` is not empty.
     socket: RawFd,
-    /// Duplicate descriptor that keeps the socket open for pending bytes after its owner is dropped.
+    /// A duplicate file descriptor. It keeps the socket open for the pending bytes after the socket's owner is dropped.
     orphaned: Option<OwnedFd>,
     bytes: Vec<u8>,
     /// The error that caused a message to be lost. The next write returns it.
@@ -85,8 +87,8 @@ impl Unsent {
 
     /// Drops the pending bytes and shuts down the write side, so that the peer does not wait for the rest.
     fn fail(&mut self, error: &io::Error) {
-        // SAFETY: `shutdown` takes no pointers. This is called only while `bytes` is not empty, so the descriptor is
-        // still this socket.
+        // SAFETY: `shutdown` takes no pointers. This method is called only while `bytes` is not empty, so the file
+        // descriptor is open and still refers to this socket.
         unsafe { libc::shutdown(self.socket, libc::SHUT_WR) };
         (self.bytes, self.failed) = (Vec::new(), Some(error.kind()));
     }
@@ -115,8 +117,8 @@ fn send_later(message: &Message) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends this thread's batched messages and never returns. The first message wakes the task, which then runs after all
-/// previously woken tasks.
+/// The task that sends this thread's batched messages. It never returns. The first message of a batch wakes this task.
+/// The task runs after all tasks that were woken earlier, so their messages join the same batch.
 pub async fn run() {
     std::future::poll_fn(|context| {
         WRITE_BATCH.with_borrow_mut(|batch| {
@@ -133,9 +135,10 @@ pub async fn run() {
     .await
 }
 
-/// A TCP connection whose small writes may be batched. Flushing does not force them out, but shutting down does.
+/// A TCP connection whose small writes may be batched. `flush` does not force the batched writes to be sent, but
+/// `shutdown` does.
 pub struct Socket {
-    /// Declared first so that it is dropped while the socket is still open.
+    /// This field is declared before `stream` so that it is dropped while the socket is still open.
     unsent: UnsentGuard,
     stream: TcpStream,
 }
@@ -267,7 +270,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs a test with both ends of a TCP connection on a loaded worker.
+    /// Runs a test with both ends of a TCP connection, on a worker with write batching active.
     fn connected(test: impl AsyncFnOnce(Socket, TcpStream)) {
         on_a_loaded_worker(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -40,8 +40,8 @@ const PORTS: [(u16, Scope); 4] = [
     (15021, Scope::Health),
     (15090, Scope::Metrics),
 ];
-/// Initial and maximum interval of the readiness poll. The pod's containers do not start until the worker reports
-/// readiness. The interval grows by 25% after each poll.
+/// The initial and maximum interval at which the worker's readiness is polled. The interval grows by 25% after each
+/// poll. It starts short because the pod's containers do not start until the worker reports readiness.
 const INITIAL_READY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_READY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for flushing the last spans after the pod is removed.
@@ -56,8 +56,8 @@ pub(super) struct PodWorker {
 }
 
 impl PodWorker {
-    /// Spawns the worker thread. It runs until it is stopped or fails, and all of the pod's proxy sockets close with
-    /// it.
+    /// Spawns the worker thread. The thread runs until it is stopped or fails. When it exits, all proxy sockets of the
+    /// pod are closed.
     pub fn start(self) -> io::Result<JoinHandle<()>> {
         let thread = std::thread::Builder::new()
             .name("pod".to_owned())
@@ -90,7 +90,7 @@ impl PodWorker {
             .context("the enrollment file has no `network`")?;
         enter_netns(Path::new(network))
             .with_context(|| format!("failed to enter the network namespace {network}"))?;
-        // A DestinationRule can name any file as a TLS key, so the node's files must be unreachable.
+        // A DestinationRule can name any file as a TLS key, so this thread must not be able to read the node's files.
         chroot_thread(&self.directory.join("root"))
             .context("failed to chroot to the pod's root directory")?;
         let variable = |name: &str| enrollment["variables"][name].as_str().unwrap_or_default();
@@ -128,8 +128,8 @@ impl PodWorker {
                 IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                 IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
             };
-            // A running application may already use the port. This is not fatal, because its traffic does not depend on
-            // the admin ports.
+            // A running application may already use the port. This is not fatal, because the pod's traffic does not
+            // depend on the admin ports.
             if let Err(error) =
                 admin::listen(&net, SocketAddr::from((ip, port)), scope, &control).await
             {
@@ -163,7 +163,7 @@ impl PodWorker {
         Ok(())
     }
 
-    /// Reports to the node agent why the pod is not served yet, and returns once the pod is served.
+    /// While the pod is not served yet, reports the reason to the node agent. Returns once the pod is served.
     async fn report_readiness(&self, worker: &Worker) {
         let mut delay = INITIAL_READY_POLL_INTERVAL;
         loop {
@@ -197,8 +197,8 @@ fn enter_netns(network: &Path) -> io::Result<()> {
 
 /// Changes the root directory of only the calling thread.
 fn chroot_thread(root: &Path) -> io::Result<()> {
-    // SAFETY: `unshare` takes no pointers. Afterwards, the thread's root and working directory are separate from those
-    // of the process.
+    // SAFETY: `unshare` takes no pointers. After the call, the thread has its own root directory and working directory,
+    // separate from the rest of the process.
     checked(unsafe { libc::unshare(libc::CLONE_FS) })?;
     std::os::unix::fs::chroot(root)?;
     std::env::set_current_dir("/")

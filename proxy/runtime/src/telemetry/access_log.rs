@@ -12,8 +12,8 @@ use trireme_proxy_core::format::{DEFAULT_ACCESS_LOG, Format, Operator, StreamInf
 
 /// Amount of buffered output that triggers a write.
 const FLUSH_THRESHOLD_BYTES: usize = 16 * 1024;
-/// Maximum time that a line stays buffered. It is shorter than Envoy's default of 10 s because buffering delays the
-/// output of `kubectl logs`.
+/// Maximum time that a line stays buffered. This interval is shorter than Envoy's default of 10 s, because buffering
+/// delays the output of `kubectl logs`.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of open log sinks. A configuration normally has one or two.
 const MAX_FILES: usize = 16;
@@ -48,7 +48,7 @@ impl Default for Writer {
 
 impl Sink {
     fn write(&mut self) {
-        // A full disk or a closed pipe must not stop traffic, so the lines are dropped.
+        // A full disk or a closed pipe must not stop traffic, so the lines are dropped if the write fails.
         let result = match &mut self.output {
             Output::Stdout => std::io::stdout().lock().write_all(self.lines.as_bytes()),
             Output::Stderr => std::io::stderr().lock().write_all(self.lines.as_bytes()),

@@ -13,10 +13,10 @@ pub const BUCKETS: [f64; 19] = [
     0.5, 1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1e3, 2.5e3, 5e3, 1e4, 3e4, 6e4, 3e5, 6e5,
     1.8e6, 3.6e6,
 ];
-/// Maximum number of series per worker. Normal combinations of workloads, statuses and flags stay far below it. Beyond
-/// it, new series are recorded with `unknown` labels.
+/// Maximum number of series per worker. Normal combinations of workloads, statuses and flags stay far below this limit.
+/// Once the limit is reached, new series are recorded with `unknown` labels.
 const MAX_SERIES: usize = 4096;
-/// Maximum length of a label value, which may be client-controlled.
+/// Maximum length of a label value. The limit is needed because clients can control some label values.
 const MAX_VALUE_BYTES: usize = 256;
 
 /// Workload metadata used in metric labels.
@@ -83,14 +83,15 @@ pub struct Service {
     pub namespace: String,
 }
 
-/// Clusters that represent no service. Istio's metrics use the cluster name as the service name for them.
+/// The system clusters, which do not represent a service. For these clusters, Istio's metrics use the cluster name as
+/// the service name.
 const SYSTEM_CLUSTERS: [&str; 3] = [
     "BlackHoleCluster",
     "InboundPassthroughCluster",
     "PassthroughCluster",
 ];
 
-/// Returns the name to use in metrics if `name` is a cluster that represents no service.
+/// Returns the service name to use in metrics if `name` is one of `SYSTEM_CLUSTERS`.
 #[must_use]
 pub fn system_cluster(name: &str) -> Option<&'static str> {
     SYSTEM_CLUSTERS.into_iter().find(|known| *known == name)
@@ -106,7 +107,7 @@ pub fn system_cluster_of_route(name: &str) -> Option<&'static str> {
     }
 }
 
-/// The `reporter` label: the side whose proxy records the metric.
+/// The `reporter` label, which tells whether the client's or the server's proxy records the metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reporter {
     /// The client's proxy.
@@ -129,7 +130,7 @@ pub enum Protocol {
 /// The labels of one series.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Labels {
-    /// The side whose proxy records the series.
+    /// Whether the client's or the server's proxy records the series.
     pub reporter: Reporter,
     /// The client workload, or `None` if unknown.
     pub source: Option<Arc<Peer>>,
@@ -164,8 +165,8 @@ pub fn overrides(all: &[MetricOverride], info: &StreamInfo<'_>) -> Vec<MetricOve
 }
 
 impl std::hash::Hash for Labels {
-    /// Hashes shared labels by pointer, which is cheap. Equal labels behind different pointers form separate series,
-    /// which a scrape merges.
+    /// Hashes the label values that are stored in an `Arc` by their pointer, which is cheap. Equal values behind
+    /// different pointers form separate series. Such series are merged when the metrics are scraped.
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         fn address<T, H: std::hash::Hasher>(shared: Option<&Arc<T>>, state: &mut H) {
             state.write_usize(shared.map_or(0, |shared| Arc::as_ptr(shared) as usize));
@@ -250,8 +251,8 @@ impl Series {
 #[derive(Debug, Default)]
 pub struct Metrics(Mutex<HashMap<Labels, Box<Series>, Hashing>>);
 
-/// A deterministic hasher. The number of series is bounded even if clients control the labels, so a keyed hash is not
-/// needed.
+/// A deterministic hasher. A hash that resists HashDoS is not needed: even if clients control the labels, the number of
+/// series is bounded, which also bounds the cost of collisions.
 type Hashing = crate::fast_hash::FastHashBuilder;
 
 impl Metrics {

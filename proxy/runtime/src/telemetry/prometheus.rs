@@ -23,7 +23,7 @@ type Pairs = Vec<(String, String)>;
 
 fn peer(side: &str, peer: Option<&Peer>, principal: Option<&str>, pairs: &mut Pairs) {
     let principal = principal.unwrap_or_default();
-    // On a TCP connection, the client's certificate is the only source of its namespace.
+    // On a TCP connection, the client's namespace can only be learned from the client's certificate.
     let namespace = principal
         .split_once("/ns/")
         .and_then(|(_, rest)| rest.split('/').next());
@@ -47,7 +47,8 @@ fn peer(side: &str, peer: Option<&Peer>, principal: Option<&str>, pairs: &mut Pa
 
 fn pairs(labels: &Labels, local: Option<&str>) -> Pairs {
     let remote = labels.principal.as_deref();
-    // The client's proxy cannot know the security policy that the server's proxy sees. Istio also reports `unknown`.
+    // The client's proxy cannot know which security policy the server's proxy applies, so it reports `unknown`, as
+    // Istio does.
     let (reporter, source, destination, policy) = match labels.reporter {
         Reporter::Source => ("source", remote.and(local), remote, "unknown"),
         Reporter::Destination if labels.mtls => ("destination", remote, local, "mutual_tls"),
@@ -112,11 +113,11 @@ fn format_labels(metric: &str, labels: &Labels, local: Option<&str>) -> Option<E
     Some(text)
 }
 
-/// Writes the Istio metrics. The second argument is this proxy's SPIFFE identity.
+/// Writes the Istio metrics. `local` is this proxy's SPIFFE identity.
 pub fn istio(all: &BTreeMap<Labels, Series>, local: Option<&str>, out: &mut String) {
     // Merge series that become identical after overrides remove a label.
     let series = |name: &str| {
-        // Overrides refer to a metric without its prefix.
+        // Overrides refer to a metric without its `istio_` prefix.
         let metric = name.trim_start_matches("istio_");
         let mut merged = BTreeMap::<EncodedLabels, Series>::new();
         for (labels, series) in all {

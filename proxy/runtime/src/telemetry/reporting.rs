@@ -1,6 +1,6 @@
-//! Live traffic reports for the dashboard, `trireme mesh top` and `trireme mesh tap`. Data is collected only while the
-//! server subscribes to it, and is sent once a second together with spans for the server's trace store. Without a
-//! subscription, no timer runs.
+//! Live traffic reports for the dashboard, `trireme mesh top` and `trireme mesh tap`. Traffic data is collected only
+//! while the control plane server subscribes to it. The data is sent once a second, together with the spans for the
+//! server's trace store. Without a subscription, no timer runs.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -26,7 +26,8 @@ use crate::xds::grpc::{self, Requests, Responses, StreamError};
 /// gRPC statuses that count as server failures: UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and
 /// DATA_LOSS.
 const GRPC_FAILURES: [u8; 6] = [2, 4, 12, 13, 14, 15];
-/// gRPC status returned by a server of an older release or by another control plane.
+/// The gRPC status that a server returns if it does not support reports, because it runs an older release or is a
+/// different control plane.
 const UNIMPLEMENTED: &str = "12";
 /// Delay before a closed report stream is reopened on the same connection.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
@@ -58,8 +59,8 @@ impl Reports {
         self.wakeup.notify_one();
     }
 
-    /// Records a finished request. `bytes` is the size of both bodies. `span` is set if the span goes to the servers'
-    /// trace store.
+    /// Records a finished request. `bytes` is the combined size of the request and response bodies. `span` is set if
+    /// the span is to be sent to the trace store of the control plane servers.
     #[inline]
     pub fn record(
         &self,
@@ -223,8 +224,8 @@ fn ejected(shared: &Shared) -> Vec<Ejected> {
     all
 }
 
-/// Returns TCP connection totals since the proxy started. TCP connections are long-lived, so they are sampled rather
-/// than counted when they close.
+/// Returns the totals for TCP connections since the proxy started. TCP connections are long-lived, so these totals are
+/// sampled periodically instead of counting each connection when it closes.
 fn connections(shared: &Shared) -> BTreeMap<FlowKey, Counts> {
     let mut all = BTreeMap::<FlowKey, Counts>::new();
     for (labels, series) in shared.istio() {

@@ -1,5 +1,5 @@
 //! Trace export to collectors over OTLP (gRPC or HTTP), with the same span attributes as Istio. Requests never wait for
-//! a collector: spans that it does not accept are dropped.
+//! a collector: spans that the collector does not accept are dropped.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -26,8 +26,8 @@ use crate::callout::{self, CallError};
 use crate::worker::Worker;
 
 const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
-/// Interval at which spans are batched. Together with `MAX_PENDING_BYTES`, it limits a worker to about 8,000 spans per
-/// second.
+/// Interval at which a batch of spans is exported. Each batch holds at most `MAX_PENDING_BYTES`, so a worker exports at
+/// most about 8,000 spans per second.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum encoded size of pending spans. It is well below the 4 MiB message limit of collectors.
 const MAX_PENDING_BYTES: usize = 1024 * 1024;

@@ -24,7 +24,7 @@ macro_rules! statistics {
             pub const ALL: &'static [($kind, &'static str)] = &[$(($kind::$name, $text),)*];
         }
 
-        /// One set of these statistics.
+        /// One set of counters and gauges, with a value for each statistic.
         #[derive(Debug)]
         pub struct $set { values: Vec<AtomicU64>, codes: Codes }
 
@@ -91,7 +91,7 @@ impl Default for Codes {
 impl Codes {
     /// Counts one response.
     pub fn add(&self, code: u16) {
-        // Ignore invalid statuses from a peer, which bounds the map to 500 entries.
+        // Ignore invalid statuses from a peer, so that the map has at most 500 entries.
         if (100..600).contains(&code) {
             *self
                 .0
@@ -127,7 +127,8 @@ impl Codes {
 }
 
 statistics!(
-    /// Cluster statistics that the core does not track, under Envoy's names after `cluster.NAME.`.
+    /// Cluster statistics that the core does not track. Each name is the part of Envoy's stat name that follows
+    /// `cluster.NAME.`.
     ClusterStats, ClusterStat {
         ConnectionActive = "upstream_cx_active",
         ConnectionHttp1Total = "upstream_cx_http1_total",
@@ -141,7 +142,7 @@ statistics!(
 );
 
 statistics!(
-    /// HTTP connection manager statistics, under Envoy's names after `http.PREFIX.`.
+    /// HTTP connection manager statistics. Each name is the part of Envoy's stat name that follows `http.PREFIX.`.
     HttpStats, HttpStat {
         ConnectionTotal = "downstream_cx_total",
         ConnectionActive = "downstream_cx_active",
@@ -170,7 +171,7 @@ statistics!(
 );
 
 statistics!(
-    /// TCP proxy statistics, under Envoy's names after `tcp.PREFIX.`.
+    /// TCP proxy statistics. Each name is the part of Envoy's stat name that follows `tcp.PREFIX.`.
     TcpStats, TcpStat {
         ConnectionTotal = "downstream_cx_total",
         NoRoute = "downstream_cx_no_route",
@@ -293,7 +294,8 @@ pub fn write(shared: &Shared, out: &mut String) {
             .as_ref()
             .unwrap_or(&cluster.config.name);
         let prefix = format!("cluster.{name}");
-        // Per-status and per-class counters are written from `codes` below.
+        // Skip the counters for status classes, such as 2xx. They are written from `codes` below, together with the
+        // counters for individual statuses.
         for (counter, value) in cluster
             .stats
             .iter()

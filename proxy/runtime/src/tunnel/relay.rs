@@ -1,9 +1,9 @@
-//! Fast path in which one task forwards the small messages of all busy tunnels on a loaded worker.
+//! The relay: a fast path in which one task forwards the small messages of all busy tunnels on a loaded worker.
 //!
 //! Waking a tunnel's own task for each message adds about 10% to the CPU time that the kernel needs to move the
-//! message. A busy tunnel between two plain TCP sockets therefore lends its sockets to the relay, which first reads
-//! from all ready sockets and then writes. On EOF, a full socket buffer or a large message, the relay stops and the
-//! tunnel's own task takes over.
+//! message. A busy tunnel between two plain TCP sockets therefore lends its sockets to the relay. The relay first reads
+//! from all ready sockets and then writes the data. On EOF, a full socket buffer or a large message, the relay stops
+//! serving that tunnel, and the tunnel's own task takes over.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -29,9 +29,10 @@ use super::{ByteCounter, Outcome, SCRATCH, Side};
 use crate::net::write_batch::Socket;
 use crate::poll_coalescing;
 
-/// Interval at which a tunnel collects its byte counts from the relay. It takes its sockets back if no data has moved.
+/// Interval at which a tunnel collects its byte counts from the relay. The tunnel takes its sockets back if no data has
+/// moved during an interval.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Read size of the relay. A read that fills it may have left more data in the socket.
+/// The size of each read in the relay. If a read returns this many bytes, more data may be left in the socket.
 const MAX_MESSAGE_BYTES: usize = 16 * 1024;
 /// Maximum number of socket events handled before yielding to the worker's other tasks.
 const MAX_EVENTS: usize = 128;
@@ -43,7 +44,7 @@ struct Pair {
     read: [u64; 2],
     /// Bytes that each socket could not accept.
     unsent: [Vec<u8>; 2],
-    /// Time of the first side's last message, until the second side responds.
+    /// The time of the first side's last message. It is cleared when the second side responds.
     request_time: Option<Instant>,
     last_activity: Instant,
     /// True once the relay has stopped reading from this pair.
@@ -58,7 +59,8 @@ impl Pair {
         self.tunnel.wake_by_ref();
     }
 
-    /// Stores a socket error and stops the pair. The kernel reports each error only once.
+    /// Stores a socket error and stops reading from the pair. The error must be stored for the tunnel's task, because
+    /// the kernel reports each error only once.
     #[cold]
     fn fail(&mut self, side: usize, error: Errno) {
         self.failed.get_or_insert(failure(side, &error.into()));
@@ -117,8 +119,9 @@ fn split_token(token: Token) -> (usize, usize) {
 /// A message's source socket and its range in the scratch buffer.
 type Message = (Token, Range<usize>);
 
-/// Forwards one message from each readable socket. It uses the inlined system calls of rustix: the CPU's return
-/// predictor is cold after a kernel entry, and libc's wrappers would add two more returns.
+/// Forwards one message from each readable socket. This function uses rustix, whose system calls are inlined. After a
+/// system call, the CPU's return address predictor is cold, and libc's wrappers would add two more function returns
+/// that are likely to be mispredicted.
 fn forward_ready(
     events: &Events,
     pairs: &mut Slab<Pair>,
@@ -243,7 +246,7 @@ impl<'a> Loan<'a> {
         .await;
     }
 
-    /// Reports the bytes moved since the last call. Returns false if there were none.
+    /// Reports the bytes moved since the last call. Returns false if no bytes were moved.
     fn count(&mut self) -> bool {
         let [forward, backward] = std::mem::take(&mut self.relay.pairs.borrow_mut()[self.key].read);
         self.count.record(forward, backward);
@@ -291,7 +294,8 @@ fn both<T>([first, second]: [io::Result<T>; 2]) -> Result<[T; 2], Outcome> {
     ])
 }
 
-/// Lends two sides that pass [`is_eligible`] to the relay. Returns them with the time at which data last moved.
+/// Lends two sides that pass [`is_eligible`] to the relay. When the loan ends, returns the sides and the time at which
+/// data last moved.
 pub async fn lend(
     sides: [Side; 2],
     count: &mut dyn ByteCounter,

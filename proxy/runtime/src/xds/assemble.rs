@@ -1,5 +1,6 @@
-//! Assembles xDS resources into snapshots, with Envoy's warming: a cluster becomes active once its endpoints have
-//! arrived, and a listener once its routes and secrets have. Until then, the previous version stays active.
+//! Assembles xDS resources into snapshots, with Envoy's warming behavior. A cluster becomes active once its endpoints
+//! have arrived, and a listener becomes active once its routes and secrets have arrived. Until then, the previous
+//! version of the resource stays active.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -213,7 +214,7 @@ impl ResourceStore {
         missing
     }
 
-    /// Removes resources that are not referenced.
+    /// Removes the endpoints, routes and secrets that no cluster or listener refers to.
     pub fn prune(&mut self) {
         let endpoints = self.subscriptions(Kind::Endpoint);
         self.endpoints.retain(|name, _| endpoints.contains(name));

@@ -1,7 +1,7 @@
-//! Incremental (delta) xDS stream: subscribes to resources, ACKs or NACKs each response, and fails over to another
-//! server when the stream breaks. The accepted configuration stays active in the meantime.
+//! The incremental (delta) xDS stream: subscribes to resources, ACKs or NACKs each response, and fails over to another
+//! server when the stream breaks. The accepted configuration stays active during a failover.
 //!
-//! Each stream requests a certificate for a new key, and renews it after half of its lifetime.
+//! Each stream requests a certificate for a new key, and renews the certificate after half of its lifetime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -36,23 +36,23 @@ use crate::tls;
 
 const PATH: &str =
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources";
-/// Timeout for connecting to a server before the next one is tried.
+/// Timeout for connecting to a server. When it expires, the next server is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Initial backoff after all servers have failed. It doubles after each failure.
 const MIN_BACKOFF: Duration = Duration::from_millis(25);
 /// Maximum backoff. It bounds how long a proxy takes to find a control plane that has recovered.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// Envoy's initial fetch timeout. After it, a cluster without endpoints becomes active with none, and a listener
-/// without routes returns 404.
+/// Envoy's initial fetch timeout. When it expires, a cluster whose endpoints have not arrived becomes active without
+/// endpoints, and a listener whose routes have not arrived responds with 404.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for a certificate renewal, after which a new stream is opened. Servers of older releases sign only one key
-/// per stream.
+/// Timeout for a certificate renewal. Servers of older releases sign only one key per stream and do not answer a
+/// renewal, so a new stream is opened when this timeout expires.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A stream that lasts this long counts as healthy and resets the backoff.
 const HEALTHY_STREAM_DURATION: Duration = Duration::from_secs(10);
 /// HTTP/2 keepalive interval and timeout for the connection to a server.
 const KEEPALIVE: Duration = Duration::from_secs(5);
-/// Maximum number of errors in one NACK, which keeps it readable.
+/// Maximum number of errors in one NACK. The limit keeps the NACK message readable.
 const MAX_ERRORS: usize = 16;
 /// The gRPC status INVALID_ARGUMENT, used in a NACK.
 const INVALID_ARGUMENT: i32 = 3;
@@ -99,25 +99,27 @@ struct Client {
     resources: ResourceStore,
     versions: BTreeMap<(Kind, Arc<str>), String>,
     subscribed: BTreeMap<Kind, BTreeSet<Arc<str>>>,
-    /// Time since which each missing resource has been awaited.
+    /// For each missing resource, the time at which the client started to wait for it.
     missing_since: BTreeMap<(Kind, Arc<str>), Instant>,
-    /// True once an LDS response has been accepted. It may be empty, for a gateway that has no configuration yet.
+    /// True once an LDS response has been accepted. The response may contain no listeners, if the proxy is a gateway
+    /// that has no configuration yet.
     listeners_received: bool,
     /// Time at which to renew the certificate that was issued on this stream.
     renewal: Option<Instant>,
-    /// True while a renewal is pending. `renewal` then holds its deadline.
+    /// True while a renewal is pending. The `renewal` field then holds the deadline of that renewal.
     renewing: bool,
 }
 
-/// Watches the configuration indefinitely, on the configured servers only.
+/// Receives configuration updates indefinitely. Connects only to the servers in `options`, without tracking the
+/// cluster's members.
 pub async fn run(shared: Arc<Shared>, net: Rc<dyn Net>, options: Options) {
     let options = Rc::new(options);
     let servers = Servers::new(net.clone(), options.clone(), None, None);
     run_on(shared, net, options, Rc::new(servers)).await;
 }
 
-/// Like [`run`], and also tracks the cluster's members and leaves a server that loses quorum. `state_file` keeps the member
-/// list across restarts.
+/// Like [`run`], but also tracks the cluster's members and fails over from a server that loses quorum. `state_file`
+/// keeps the member list across restarts.
 pub async fn run_tracking_members(
     shared: Arc<Shared>,
     net: Rc<dyn Net>,
@@ -191,8 +193,8 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
     }
 }
 
-/// Pairs a certificate issued for the proxy's CSR with its private key. Servers of older releases send a key that they
-/// generated instead.
+/// Pairs a certificate that was issued for the proxy's CSR with the proxy's private key. Servers of older releases
+/// ignore the CSR and send their own generated key with the certificate.
 fn with_key(mut parsed: Parsed, key: &PendingKey) -> Result<Parsed, String> {
     if let Parsed::Secret(secret) = &mut parsed
         && let SecretContent::IssuedChain(chain) = secret.content.clone()
@@ -291,8 +293,8 @@ impl Client {
         Ok(key)
     }
 
-    /// Runs one stream, on `connection` if one is open already. Returns the server to move to if this one has lost quorum, and
-    /// `None` if a certificate renewal needs a new stream.
+    /// Runs one stream. Uses `connection` if it is `Some`, and opens a new connection otherwise. Returns the server to
+    /// fail over to if `server` has lost quorum, or `None` if a certificate renewal needs a new stream.
     async fn run_stream(
         &mut self,
         server: &str,
@@ -316,8 +318,8 @@ impl Client {
         let (servers, usable) = (self.servers.clone(), CancellationToken::new());
         let mut failover = Box::pin(servers.wait_for_failover(server, &sender, &usable));
         if self.listeners_received {
-            // Before resubscribing, wait for the server to report quorum. A server that is isolated from the cluster
-            // could replace the current configuration with an older one.
+            // Before resubscribing, wait for the server to report that it has quorum. A server that is isolated from
+            // the cluster could replace the proxy's current configuration with an older configuration.
             tokio::select! {
                 biased;
                 target = &mut failover => return Ok(Some(target)),
@@ -529,8 +531,8 @@ impl Client {
             error_detail: nack,
             ..DeltaDiscoveryRequest::default()
         };
-        // Subscribe to dependencies before ACKing clusters and listeners, so that the server sends them before the
-        // routes that need them.
+        // Subscribe to the dependencies of clusters and listeners before ACKing them. The server then sends a cluster's
+        // endpoints before the routes that use the cluster.
         self.subscribe(requests).await?;
         tracing::trace!(
             bytes = request.encoded_len(),

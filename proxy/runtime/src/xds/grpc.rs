@@ -1,4 +1,4 @@
-//! Minimal streaming gRPC client on this crate's HTTP/2 implementation, so that it works over any
+//! A minimal streaming gRPC client. It is built on this crate's HTTP/2 implementation, so that it works over any
 //! [`Net`](crate::net::Net).
 
 use std::pin::Pin;
@@ -23,8 +23,8 @@ use crate::h2;
 const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum number of queued outgoing messages: one ACK per resource type, plus subscriptions.
 const MAX_OUTGOING: usize = 64;
-/// Header that tells a server to keep the stream open when it loses quorum. The proxy fails over by itself if another
-/// server has quorum.
+/// The header that tells a server to keep the stream open when the server loses quorum. The proxy fails over by itself
+/// if another server has quorum.
 const CLIENT_FAILOVER: HeaderName = HeaderName::from_static("trireme-client-failover");
 /// Size of the prefix of a gRPC message: the compression flag and the length.
 pub const PREFIX_BYTES: usize = 5;
@@ -210,7 +210,7 @@ pub async fn subscribe(
     request: &impl Message,
 ) -> Result<Responses, StreamError> {
     let (tx, rx) = mpsc::channel(1);
-    // The server responds only after the request body has ended, which dropping the sender does.
+    // The server responds only after the request body has ended. Dropping `requests` ends the body.
     let requests = Requests(tx);
     requests.send(request).await?;
     drop(requests);

@@ -1,7 +1,7 @@
 //! Server selection for the xDS client: member tracking, and failover from a server that has lost quorum.
 //!
-//! The proxy leaves such a server only for one that has quorum. While the whole cluster has none, the stream stays open and
-//! certificates are still renewed.
+//! The proxy leaves a server without quorum only if it finds another server that has quorum. While no server has
+//! quorum, the current stream stays open and certificates are still renewed.
 
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
@@ -17,11 +17,11 @@ use crate::h2;
 use crate::net::Net;
 
 const MEMBERS_PATH: &str = "/trireme.v1.Members/Watch";
-/// Timeout for connecting to a server and receiving its first report. A server takes up to 2 s to detect that it has no
-/// quorum.
+/// Timeout for connecting to a server and receiving its first report of members and quorum. A server takes up to 2 s to
+/// detect that it has no quorum.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Backoff between searches for a server with quorum. Every proxy searches while the cluster has none, so the maximum bounds
-/// the TLS handshakes on the surviving servers.
+/// Backoff between searches for a server with quorum. While the cluster has no quorum, all proxies keep searching. The
+/// maximum backoff therefore determines the rate of TLS handshakes that the surviving servers must handle.
 const MIN_SEARCH_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(16);
 
@@ -53,9 +53,11 @@ impl Rotation {
         self.known.candidates(&self.configured)
     }
 
-    /// Returns the address to try after `failed`. A load balancer or Service spreads proxies over the servers and may
-    /// be the only reachable address. It is therefore tried next after every stream that was `healthy`, and after every
-    /// failed attempt to connect to a member directly.
+    /// Returns the address to try after `failed`.
+    ///
+    /// A load balancer or Service spreads proxies over the servers, and may be the only reachable address. The load
+    /// balancer is therefore tried next in two cases: after a stream that was `healthy`, and after a failed attempt to
+    /// connect to a member directly.
     fn next(&mut self, failed: &str, healthy: bool) -> String {
         let all = self.candidates();
         let (others, rest): (Vec<_>, Vec<_>) =
@@ -77,7 +79,8 @@ pub(super) struct Servers {
     net: Rc<dyn Net>,
     options: Rc<Options>,
     rotation: RefCell<Rotation>,
-    /// `None` if members are not tracked. Otherwise a random number that spreads proxies over members and over time.
+    /// A random number that varies the choice of member and the timing of attempts between proxies. `None` if members
+    /// are not tracked.
     seed: Option<u8>,
     file: Option<ServersFile>,
     unsaved: Cell<bool>,
@@ -132,9 +135,11 @@ impl Servers {
         grpc::subscribe(sender, https, server, MEMBERS_PATH, &()).await
     }
 
-    /// Tracks the cluster's members through `server`. Completes when `server` has lost quorum and another server has
-    /// quorum. `usable` is cancelled once `server` reports quorum, or turns out not to send reports at all, which is
-    /// the case before version 0.2.0.
+    /// Tracks the cluster's members through the reports of `server`. Completes when `server` has lost quorum and
+    /// another server has quorum.
+    ///
+    /// The `usable` token is cancelled to signal that the caller may use `server`. This happens once `server` reports
+    /// quorum, or once it turns out to send no reports at all, like servers before version 0.2.0.
     pub async fn wait_for_failover(
         &self,
         server: &str,
@@ -184,13 +189,15 @@ impl Servers {
         }
     }
 
-    /// Probes one address at a time until a server reports quorum, so that a proxy holds at most one extra connection.
+    /// Probes the addresses until a server reports quorum. Only one address is probed at a time, so that a proxy holds
+    /// at most one extra connection.
     async fn search(&self, current: &str, seed: u8) -> Target {
         let mut order = self.rotation.borrow().candidates();
         let known = self.rotation.borrow().known.clone();
         let start = usize::from(seed) % order.len();
         order.rotate_left(start);
-        // A new connection to a load balancer may reach another server.
+        // Skip the current address unless it may be a load balancer, because a new connection to a load balancer may
+        // reach another server.
         order.retain(|it| it != current || known.others.contains(it));
         order.sort_by_key(|it| (!known.others.contains(it), !known.members.contains(it)));
         let mut backoff = MIN_SEARCH_BACKOFF;

@@ -9,7 +9,7 @@ use super::*;
 /// Enough streams that their windows add up to many times the connection window.
 const STALLED_STREAMS: usize = 40;
 
-/// Sends exactly `bytes`, each chunk only after the peer has granted the window for it.
+/// Sends exactly `bytes` bytes. Each chunk is sent only after the peer has granted enough window for it.
 async fn send_within_window(stream: &mut h2::SendStream<Bytes>, mut bytes: usize) {
     while bytes > 0 {
         stream.reserve_capacity(bytes);
@@ -78,7 +78,7 @@ fn unread_responses_do_not_block_an_upstream_connection() {
         stream.send_data(large.clone(), true).expect("data");
         assert!(body.collect().await.expect("body").to_bytes() == large);
 
-        // The stalled streams were granted no further window, and they resume without loss.
+        // The stalled streams were granted no further window, and they resume without losing data.
         for (body, mut stream) in stalled {
             assert_eq!(stream.capacity(), 0);
             stream.send_data(Bytes::from("end"), true).expect("data");
@@ -118,7 +118,7 @@ fn unread_uploads_do_not_block_a_downstream_connection() {
     });
 }
 
-/// Covers padding and the frames of streams that are stalled, reset by either side, or already ended.
+/// Checks padding bytes, and DATA frames on streams that are stalled, were reset by either side, or have already ended.
 #[test]
 fn every_data_byte_returns_to_the_connection_window_once() {
     let padded = [&[255][..], &[0; 16_383]].concat();

@@ -475,8 +475,8 @@ fn server_respects_client_windows() {
             .await;
         let first = client.wait_for(DATA).await;
         assert_eq!((first.payload.len(), first.flags), (10, 0));
-        // Shrinking the initial window below the amount already sent makes the window negative, and 5 more bytes still
-        // allow no data.
+        // Shrinking the initial window below the amount already sent makes the stream window negative. A WINDOW_UPDATE
+        // of 5 bytes is then not enough to allow more data.
         client
             .send(&[setting(4, 0), frame(WINDOW_UPDATE, 0, 1, &[0, 0, 0, 5])])
             .await;
@@ -597,8 +597,8 @@ fn reset_and_ping_floods_are_bounded() {
         }
         let received_frame = client.wait_for(GOAWAY).await;
         assert_eq!(Reason(received_frame.u32_at(4)), Reason::ENHANCE_YOUR_CALM);
-        // A PING flood whose acknowledgements are not read pauses the server's reading, which bounds memory. Reading
-        // resumes afterwards.
+        // The client floods the server with PINGs and does not read the acknowledgements. The server pauses reading,
+        // which bounds its memory use, and resumes once the client reads.
         let mut client = Client::new(server_config(options())).await;
         let pings = frame(PING, 0, 0, b"a flood.").repeat(10_000);
         let (mut read, mut write) = tokio::io::split(client.stream);
@@ -635,7 +635,7 @@ fn drain_sends_goaway_and_finishes_streams() {
             (i32::MAX.unsigned_abs(), Reason::NO_ERROR)
         );
         let ping = client.wait_for(PING).await;
-        // This request crosses the first GOAWAY in flight, so it is still served.
+        // The client sends this request as if it had not yet seen the first GOAWAY, so the request is still served.
         client
             .send(&[get(3, "/crossing"), frame(PING, 1, 0, &ping.payload)])
             .await;

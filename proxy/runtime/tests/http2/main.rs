@@ -20,7 +20,7 @@ use trireme_proxy::{Body, Drain, Response};
 use trireme_proxy_core::config::Http2Options;
 use trireme_proxy_core::head::RequestHead;
 
-/// Timeout of each test. Only a hang reaches it.
+/// Timeout of each test. It expires only if a test hangs.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 const DATA: u8 = 0;
@@ -243,7 +243,7 @@ impl Client {
         })
     }
 
-    /// Reads frames until one of type `kind` arrives, and returns it.
+    /// Reads frames until a frame of type `kind` arrives, and returns that frame.
     async fn wait_for(&mut self, kind: u8) -> Frame {
         while let Some(frame) = self.next().await {
             assert!(

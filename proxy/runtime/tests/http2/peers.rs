@@ -242,8 +242,8 @@ proptest! {
         }
     }
 
-    /// A valid byte sequence with random corruption and segmentation never causes a panic, and the result does not
-    /// depend on the segmentation.
+    /// Corrupts a valid byte sequence at random and splits it into segments. Decoding never panics, and the result does
+    /// not depend on the segment size.
     #[test]
     fn corrupt_input_does_not_panic(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),

@@ -74,7 +74,8 @@ fn configuration_updates_drop_no_requests() {
                 )],
                 ..Update::default()
             });
-            // Occasionally change the listener too. Its connections drain through `Connection: close`.
+            // Occasionally change the listener too. The old listener's connections are drained with `Connection:
+            // close`.
             if round % 5 == 0 {
                 let mut changed = listener(
                     "http",

@@ -326,8 +326,8 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
             vec![("back", eds_cluster("back"))],
             &[],
         );
-        // The proxy subscribes to endpoints before it ACKs the clusters, so that a server can send them before the
-        // routes.
+        // The proxy subscribes to endpoints before it ACKs the clusters, so that a server can send the endpoints before
+        // the routes.
         assert_eq!(
             control_plane
                 .request(Kind::Endpoint)
@@ -372,7 +372,7 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
         }
         assert_eq!(get(at, "/").await.body, "well");
 
-        // An invalid resource is NACKed by name, and the last valid version stays active.
+        // The NACK names the invalid resource, and the last valid version stays active.
         control_plane.send(
             Kind::Route,
             "r2",

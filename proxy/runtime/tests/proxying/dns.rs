@@ -21,10 +21,10 @@ use super::support::{
 };
 
 const NAME: &str = "api.example.com.";
-/// TTL of every record. It is the shortest that the proxy honours.
+/// The TTL of every record. One second is the shortest TTL that the proxy honours.
 const TTL_SECS: u32 = 1;
 
-/// A DNS server for a single name. Setting `record` to the unspecified address deletes the name.
+/// A DNS server for a single name. If `record` is set to 0.0.0.0, the server answers that the name does not exist.
 struct NameServer {
     resolver: Resolver,
     record: Rc<Cell<Ipv4Addr>>,

@@ -43,7 +43,8 @@ impl Mesh {
         }
     }
 
-    /// Waits for the next CSR. The first on a stream arrives with the CDS request, and later ones with SDS requests.
+    /// Waits for the next CSR. The first CSR on a stream arrives with the CDS request, and later CSRs arrive with SDS
+    /// requests.
     async fn next_csr(&self, kind: Kind) -> String {
         let node = loop {
             if let Some(node) = self.plane.request(kind).await.node {

@@ -64,8 +64,8 @@ fn weighted_clusters_split_traffic() {
             get(proxy.address, "/").await;
         }
         let share = one.requests.borrow().len();
-        // The expected share is 30% of 200 requests, or 60. The bounds allow five standard deviations of 6.5 requests
-        // each.
+        // The expected share is 30% of 200 requests, which is 60 requests. The standard deviation is 6.5 requests, and
+        // the bounds allow five standard deviations.
         assert!((28..=92).contains(&share), "{share} of 200");
         assert_eq!(share + two.requests.borrow().len(), 200);
     });

@@ -35,7 +35,8 @@ fn has_keepalive_timer(port: u16) -> bool {
 
 #[test]
 fn tcp_keepalive_is_enabled_only_when_configured() {
-    /// Number of reads of the socket table. It is not read atomically, so a single read may miss a line.
+    /// How many times the kernel's socket table is read. The table is not read atomically, so a single read may miss a
+    /// line.
     const ATTEMPTS: usize = 20;
     run(async {
         for keepalive in [None, Some(TcpKeepalive::default())] {

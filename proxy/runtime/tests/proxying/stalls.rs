@@ -68,8 +68,9 @@ async fn respond(
     Ok(())
 }
 
-/// Starts an HTTP/2 upstream that allows `max_streams` per connection. `/endless` streams without end, `/unread` neither
-/// reads nor responds, and other paths read the request and return [`BODY_BYTES`].
+/// Starts an HTTP/2 upstream that allows `max_streams` streams per connection. For `/endless`, it sends a response body
+/// that never ends. For `/unread`, it neither reads the request body nor responds. For other paths, it reads the
+/// request and returns a body of [`BODY_BYTES`] bytes.
 async fn backend(max_streams: u32) -> (Upstream, Cluster) {
     backend_with_window(max_streams, 1 << 30).await
 }
@@ -97,7 +98,7 @@ fn http2_cluster(address: SocketAddr) -> Cluster {
     cluster
 }
 
-/// Starts a proxy without a route timeout, as in a mesh.
+/// Starts a proxy without a route timeout, which is the default in a mesh.
 async fn proxy_to(cluster: Cluster) -> Proxy {
     proxy_with_timeouts(cluster, Duration::ZERO, Duration::ZERO).await
 }
@@ -152,7 +153,7 @@ impl Http2Client {
         sent.expect("sent")
     }
 
-    /// Sends a request with a body of `bytes` and returns the unread body of its response.
+    /// Sends a request with a body of `bytes` bytes, and returns the response body without reading it.
     async fn request(&self, path: &str, bytes: usize) -> h2::RecvStream {
         let (response, mut stream) = self.post(path).await;
         let body = Bytes::from(vec![0; bytes]);
@@ -230,7 +231,8 @@ fn route_timeout_does_not_apply_after_upstream_finishes() {
         let proxy = proxy_with_timeouts(backend(100).await.1, timeout, Duration::ZERO).await;
         let slow = Http2Client::connect(&proxy, 1000).await;
         let finished = slow.request("/", 0).await;
-        // This request starts later, so its reset shows that the first one's timeout has passed.
+        // This second request starts after the first request. Once the second request has timed out and been reset, the
+        // first request's timeout must have passed too.
         let stalled = Http2Client::connect(&proxy, 0).await;
         assert!(drain(stalled.request("/endless", 0).await).await.is_err());
         assert_eq!(drain(finished).await.expect("body"), BODY_BYTES);
@@ -286,7 +288,7 @@ fn pending_requests_do_not_wait_for_a_connection_that_has_reached_its_request_li
 fn a_connection_whose_upstream_withholds_its_window_is_avoided_if_limits_allow() {
     for max_connections in [1, 2] {
         run(async {
-            // One unread upload takes this upstream's whole connection window.
+            // A single upload that the upstream does not read uses up the upstream's whole connection window.
             let (backend, mut cluster) = backend_with_window(100, 65_535).await;
             cluster.thresholds.default.max_connections = max_connections;
             let proxy = proxy_to(cluster).await;
@@ -294,8 +296,8 @@ fn a_connection_whose_upstream_withholds_its_window_is_avoided_if_limits_allow()
             let (_response, stream) = client.post("/unread").await;
             tokio::task::spawn_local(flood(stream));
             wait_for_stat(&proxy, "cluster.back.upstream_rq_active", 1).await;
-            // Send requests without a body until the pool tries to open another connection. They must be served both
-            // before and after that point.
+            // Send requests without a body until the pool tries to open another connection. These requests must be
+            // served both before and after that attempt.
             let overflowed = || stat(&proxy, "cluster.back.upstream_cx_overflow") > 0;
             while backend.connections.get() == 1 && !overflowed() {
                 assert_served(&proxy).await;

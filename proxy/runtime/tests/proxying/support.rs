@@ -21,7 +21,7 @@ use trireme_proxy_core::config::{
     RouteSource, Snapshot, TrafficDirection, VirtualHost,
 };
 
-/// Timeout of each test. Only a hang reaches it.
+/// Timeout of each test. It expires only if a test hangs.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run<F: Future>(test: F) -> F::Output {
@@ -47,8 +47,8 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for LocalExecutor 
     }
 }
 
-/// Returns an address that has no listener, and reserves it so that the kernel gives it to no other test. Proxies bind
-/// with `SO_REUSEPORT` and would otherwise share a port silently.
+/// Returns an address that has no listener, and reserves its port so that the kernel does not assign the port to
+/// another test. Proxies bind with `SO_REUSEPORT`, so two tests could otherwise share a port without any error.
 pub fn reserve_address() -> SocketAddr {
     let reserved = Socket::new(Domain::IPV4, Type::STREAM, None).expect("socket");
     reserved.set_reuse_address(true).expect("set SO_REUSEADDR");
@@ -337,7 +337,7 @@ impl Client {
         self.stream.write_all(bytes.as_bytes()).await.expect("send");
     }
 
-    /// Reads the next response. Returns `None` if the connection closes before it is complete.
+    /// Reads the next response. Returns `None` if the connection closes before the response is complete.
     pub async fn receive(&mut self) -> Option<RawResponse> {
         let mut buffer = [0_u8; 64 * 1024];
         loop {

@@ -49,7 +49,7 @@ fn requests_are_labelled_with_destination_service() {
             destination_service("/known").await,
             service("shop.default", "shop")
         );
-        // Without a cluster, the request's authority is used.
+        // If the request reaches no service's cluster, the request's authority is reported as the destination host.
         assert_eq!(
             destination_service("/direct").await,
             service("shop", "shop")

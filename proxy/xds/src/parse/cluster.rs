@@ -205,7 +205,8 @@ fn bind(message: &core::BindConfig) -> ParseResult<UpstreamBind> {
     if source.address == ANY_ADDRESS {
         return Ok(UpstreamBind::Any);
     }
-    // Extra source addresses are ignored: an address for one IP family does not affect endpoints of the other.
+    // Extra source addresses are ignored. A source address of one IP family does not affect connections to endpoints of
+    // the other family.
     ip(&source.address)
         .map(UpstreamBind::Address)
         .at("source_address.address")

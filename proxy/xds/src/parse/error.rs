@@ -1,4 +1,5 @@
-//! Parse errors, which identify the field, the reason and the source object of a rejected resource.
+//! Parse errors. Each error identifies the invalid field of a rejected resource, the reason, and the Kubernetes object
+//! from which the resource was generated.
 
 use std::fmt;
 
@@ -132,7 +133,7 @@ pub(super) fn unsupported(set: bool, field: &str) -> ParseResult<()> {
     Ok(())
 }
 
-/// Returns an error for the first of the unsupported fields that is set.
+/// Takes pairs of (is set, field name) for unsupported fields, and returns an error for the first field that is set.
 pub(super) fn reject_any_set(fields: &[(bool, &str)]) -> ParseResult<()> {
     fields
         .iter()
@@ -142,9 +143,10 @@ pub(super) fn reject_any_set(fields: &[(bool, &str)]) -> ParseResult<()> {
 /// Adds location context to an error as it propagates.
 pub(super) trait ErrorContext<T> {
     fn at(self, field: &str) -> ParseResult<T>;
-    /// Adds a list element to the error's path, identified by its name if it has one and by its index otherwise.
+    /// Adds a list element to the error's path. The element is identified by `name`, or by `index` if it has no name.
     fn at_element(self, field: &str, index: usize, name: &str) -> ParseResult<T>;
-    /// Records the source object from the metadata, unless a more deeply nested one is already recorded.
+    /// Records the Kubernetes object that the metadata names as the source of the error. If a more deeply nested
+    /// message has already recorded an object, that object is kept.
     fn caused_by(self, metadata: Option<&Metadata>) -> ParseResult<T>;
 }
 

@@ -1,4 +1,4 @@
-//! Parses Envoy's `ext_authz` filters and the gRPC and HTTP service references that filters call.
+//! Parses Envoy's `ext_authz` filters, and the references to the gRPC and HTTP services that filters call.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use crate::pb::google::protobuf as google;
 /// Envoy's default `ext_authz` timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_millis(200);
 const STATUS_ON_ERROR: u16 = 403;
-/// Replaces a zero timeout, which Envoy treats as no timeout. The value is Istio's default for `ext_authz` providers.
+/// The timeout that is used when the configured timeout is zero, which Envoy treats as no timeout. The value is Istio's
+/// default for `ext_authz` providers.
 const ZERO_TIMEOUT_FALLBACK: Duration = Duration::from_secs(600);
 
 fn timeout(configured: Option<&google::Duration>, default: Duration) -> ParseResult<Duration> {

@@ -125,7 +125,7 @@ pub(super) fn legacy_cors(message: &route::CorsPolicy) -> ParseResult<CorsPolicy
     })
 }
 
-/// Parses the `typed_per_filter_config` of one level of a route configuration.
+/// Parses the `typed_per_filter_config` of one level of a route configuration, such as a route or a virtual host.
 pub(super) fn overrides<'a>(
     configured: impl IntoIterator<Item = (&'a String, &'a Any)>,
 ) -> ParseResult<FilterOverrides> {

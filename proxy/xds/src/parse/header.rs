@@ -68,7 +68,8 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
     Ok(addition)
 }
 
-/// Parses the request and response header additions and removals of one level of a route configuration.
+/// Parses the headers to add to and remove from requests and responses, for one level of a route configuration, such as
+/// a route or a virtual host.
 pub(super) fn changes(
     request_add: &[core::HeaderValueOption],
     request_remove: &[String],

@@ -528,7 +528,8 @@ fn reply_filter(
             for one in &filter.filters {
                 reply_filter(one, statuses, flags)?;
             }
-            // A mapper with both statuses and flags requires both to match, so it cannot express an OR of the two.
+            // A local reply mapper that has both statuses and response flags requires both to match, so it cannot
+            // express "status OR flag".
             unsupported(!statuses.is_empty() && !flags.is_empty(), "or_filter")
         }
         _ => Err(invalid_field(

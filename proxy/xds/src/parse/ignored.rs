@@ -1,7 +1,7 @@
 //! The list of Envoy fields that the proxy ignores, with the reason for each.
 
-/// Envoy fields that [`parse`](super) ignores, each with the reason why request handling is unaffected. All other
-/// unsupported fields are rejected.
+/// The Envoy fields that [`parse`](super) ignores. Each field is listed with the reason why ignoring it does not affect
+/// request handling. All other unsupported fields are rejected.
 pub const IGNORED: &[(&str, &str)] = &[
     // All resource types.
     (

@@ -201,7 +201,8 @@ fn listener_filter(
     } else if url == type_url::<ProxyProtocol>() {
         filters.proxy_protocol = true;
     } else if url == type_url::<OriginalSrc>() {
-        // The source address of upstream connections is configured on the cluster instead.
+        // This proxy takes the source address of upstream connections from the cluster, not from the `original_src`
+        // listener filter.
         return Err(invalid_field(
             "typed_config",
             "original_src is not supported by this proxy",
@@ -230,7 +231,8 @@ fn add_ports(
     match &predicate.rule {
         Some(Rule::DestinationPortRange(range)) => {
             let bound = |value: i32| {
-                // The end of the range is exclusive. 65,536, meaning all remaining ports, is clamped to `u16::MAX`.
+                // The end of the range is exclusive. An end of 65,536 means all remaining ports, and is clamped to
+                // `u16::MAX`.
                 u16::try_from(value.min(i32::from(u16::MAX))).map_err(|_| {
                     invalid_field(
                         "destination_port_range",
@@ -406,8 +408,8 @@ fn authz_filters(any: &Any) -> ParseResult<Option<Vec<NetworkAuthzFilter>>> {
     .map(Some)
 }
 
-/// Returns true for Istio's metadata exchange and stats filters. The proxy identifies peers by other means and always
-/// collects stats.
+/// Returns true for Istio's metadata exchange and stats filters. The proxy does not need these filters, because it
+/// always identifies peer workloads and collects stats itself.
 fn is_ignored(name: &str, any: &Any) -> bool {
     matches!(name, "istio.metadata_exchange" | "istio.stats")
         || any.type_url.ends_with("stats.PluginConfig")

@@ -245,7 +245,8 @@ fn common_lb(config: &of::CommonLbConfig) -> ParseResult<CommonLb> {
     }
     if let Some(set) = &config.override_host_status {
         use core::HealthStatus;
-        // Only the default statuses, unknown and healthy, are supported. Others are used for stateful sessions.
+        // Only the default health statuses, `UNKNOWN` and `HEALTHY`, are supported. Envoy uses other statuses here only
+        // for stateful sessions.
         let default_statuses = [HealthStatus::Unknown as i32, HealthStatus::Healthy as i32];
         let has_other_statuses = set
             .statuses

@@ -109,7 +109,7 @@ pub(super) fn header(matcher: &route::HeaderMatcher) -> ParseResult<HeaderMatche
             ignore_case: false,
         })
     };
-    // The deprecated specifiers are still in use alongside `string_match`.
+    // The deprecated specifiers are accepted because they are still in use alongside `string_match`.
     #[allow(deprecated)]
     let specifier = match &matcher.header_match_specifier {
         None => HeaderMatch::Present(true),

@@ -18,7 +18,8 @@ use crate::pb::envoy::config::route::v3 as route;
 use crate::pb::envoy::extensions::retry::priority::previous_priorities::v3::PreviousPrioritiesConfig;
 use crate::unpack;
 
-/// Envoy's default size limit for direct response bodies, which every proxy keeps in memory.
+/// Envoy's default size limit for direct response bodies. The size is limited because every proxy keeps these bodies in
+/// memory.
 const MAX_DIRECT_BODY_BYTES: usize = 4096;
 const BASE_INTERVAL: Duration = Duration::from_millis(25);
 /// The default maximum retry backoff, as a multiple of the base interval.
@@ -55,7 +56,7 @@ pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
             back_off.base_interval.as_ref(),
         )?
         .ok_or_else(|| invalid_field("retry_back_off.base_interval", "is required"))?
-        // Envoy uses whole milliseconds and rounds smaller values up to 1 ms.
+        // Envoy uses whole milliseconds and rounds intervals below 1 ms up to 1 ms.
         .max(Duration::from_millis(1)),
         None => BASE_INTERVAL,
     };

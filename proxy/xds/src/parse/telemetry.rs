@@ -26,8 +26,8 @@ use crate::unpack;
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Envoy's default for `max_path_tag_length`.
 const MAX_PATH_BYTES: u32 = 256;
-/// Filter chain metadata key for the configuration of Istio's stats filter. It is carried as metadata because stock
-/// Envoy lacks the filter.
+/// The key in a filter chain's metadata that holds the configuration of Istio's stats filter. The configuration is sent
+/// as metadata instead of as a filter, because stock Envoy does not include that filter.
 const STATS: &str = "istio.stats";
 
 /// Envoy attributes that can be used as metric label values, with their equivalent format operators.

@@ -13,7 +13,8 @@ use crate::pb::envoy::config::core::v3 as core;
 use crate::pb::envoy::r#type::v3 as proto;
 use crate::pb::google::protobuf as google;
 
-/// Maximum of a protobuf `Duration` (about 10,000 years), which also fits the proxy's duration type.
+/// The maximum number of seconds in a protobuf `Duration` (about 10,000 years). This value also fits the proxy's
+/// duration type.
 const MAX_SECONDS: i64 = 315_576_000_000;
 
 pub(super) fn duration(

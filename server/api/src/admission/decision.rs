@@ -1,13 +1,14 @@
 //! Caches the decisions of external admission plugins across the attempts of one write.
 //!
 //! A decision applies to the change that the request makes (for example, setting one field from 1 to 5), not to the
-//! whole object. It stays valid for a later attempt that makes the same change ([`Decision::is_valid_for`]). All other
-//! fields came from requests that passed admission themselves, so nothing is stored unreviewed. A plugin that must see
-//! the whole object uses [`DecisionScope::Object`]. A rejection always applies to the whole object, because it fails
-//! the request and must be correct for the latest state.
+//! whole object. The decision stays valid for a later attempt that makes the same change ([`Decision::is_valid_for`]).
+//! All other fields of the object were written by requests that passed admission themselves, so no field is stored
+//! without review. A plugin that must see the whole object uses [`DecisionScope::Object`]. A rejection is reused only
+//! if the whole object is unchanged, because a rejection fails the request and must therefore be correct for the latest
+//! state.
 //!
-//! A mutation is stored as a diff. It is reapplied to the latest object if the affected fields still have the values
-//! that the plugin saw.
+//! A mutation is stored as a diff. The diff is reapplied to the latest object if the affected fields still have the
+//! values that the plugin saw.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ use super::{DecisionScope, ExternalPlugin};
 /// The reason why a write attempt stopped before the commit.
 pub(crate) enum Halt {
     Rejected(Status),
-    /// An external plugin must be called first.
+    /// An external plugin must be called before the write can continue.
     Undecided(Box<PendingCall>),
 }
 
@@ -37,7 +38,7 @@ pub(crate) struct PendingCall {
     plugin: Arc<dyn ExternalPlugin>,
     mutates: bool,
     input: PluginInput,
-    /// True if the plugin already decided on this write and that decision is stale.
+    /// True if the plugin was already called for this write, but its cached decision is no longer valid.
     pub is_repeat: bool,
 }
 
@@ -52,8 +53,8 @@ impl PluginInput {
     fn of(review: &Review<'_>, mutates: bool) -> PluginInput {
         let mut new = review.object.clone();
         if mutates && review.write.name_generated {
-            // As in Kubernetes, hide a generated name from mutating plugins, so that their decision does not depend on
-            // a name that may turn out to be in use.
+            // As in Kubernetes, hide a generated name from mutating plugins. The name is replaced if it turns out to be
+            // in use, so the plugins' decisions must not depend on it.
             meta::metadata_mut(&mut new).remove("name");
         }
         PluginInput {
@@ -62,8 +63,9 @@ impl PluginInput {
         }
     }
 
-    /// Returns the fields that the request changes, with their old and new values. A create is compared with an empty
-    /// object. The diff of a delete is empty, because its effect does not depend on the object's content.
+    /// Returns the fields that the request changes, with their old and new values. For a create, the new object is
+    /// compared with an empty object. For a delete, the diff is empty, because the effect of a delete does not depend
+    /// on the object's content.
     fn change(&self) -> Diff {
         match &self.old {
             _ if self.new.is_null() => Diff::default(),
@@ -72,7 +74,7 @@ impl PluginInput {
         }
     }
 
-    /// Returns the new object, or the old one for a delete.
+    /// Returns the new object, or the old object if the request is a delete.
     fn full_object(&self) -> &Value {
         match &self.old {
             Some(old) if self.new.is_null() => old,
@@ -105,8 +107,8 @@ impl Decision {
         let same_object =
             || Diff::between(self.input.full_object(), current.full_object()).is_empty();
         let same = match &self.verdict {
-            // A rejection is only reused if the whole object is unchanged, because it may have been based on a stale
-            // object.
+            // A rejection is reused only if the whole object is unchanged. Otherwise, the plugin may have rejected the
+            // request because of a field that has changed since.
             Err(_) => same_object(),
             Ok(_) if self.plugin.decision_scope() == DecisionScope::Object => same_object(),
             Ok(mutation) => {
@@ -127,7 +129,7 @@ impl Decisions {
         all.find(|decision| decision.is_from(plugin, mutates))
     }
 
-    /// Applies the plugin's cached decision to an attempt and returns true if that changed the object. Returns
+    /// Applies the plugin's cached decision to an attempt. Returns true if the decision changed the object. Returns
     /// `Halt::Undecided` if there is no valid decision.
     pub(super) fn apply_cached(
         &self,
@@ -147,7 +149,7 @@ impl Decisions {
         };
         review.feedback.extend(decision.feedback.clone());
         let mutation = decision.verdict.as_ref().map_err(|status| {
-            // Rejections also carry the warnings.
+            // Return the collected warnings to the client even if the request is rejected.
             let warnings = review.feedback.clone().into_warnings(review.write.target);
             Status {
                 warnings,

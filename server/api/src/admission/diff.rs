@@ -1,7 +1,8 @@
 //! Field-level diffs between two objects, used to cache admission decisions.
 //!
-//! Maps are compared recursively, and an absent map equals an empty one. All other values are atomic, including lists,
-//! whose merge keys depend on the kind. Metadata that the server sets on every write is ignored.
+//! Maps are compared recursively, and an absent map equals an empty map. All other values are compared as a whole. This
+//! includes lists, because matching up list items would require the merge keys of each kind. Metadata that the server
+//! sets on every write is ignored.
 
 use serde_json::{Map, Value};
 use trireme_model::meta::map_mut;
@@ -29,7 +30,7 @@ impl Diff {
     pub fn between(old: &Value, new: &Value) -> Diff {
         let mut changes = Vec::new();
         compare(&mut Vec::new(), Some(old), Some(new), &mut changes);
-        // Map order is not significant, so sort to make diffs comparable.
+        // The order of map keys is not significant, so sort the changes by path. Equivalent diffs then compare equal.
         changes.sort_by(|one, other| one.path.cmp(&other.path));
         Diff(changes)
     }
@@ -38,7 +39,7 @@ impl Diff {
         self.0.is_empty()
     }
 
-    /// Returns true if every changed field of `object` still has the diff's old value.
+    /// Returns true if every field that the diff changes still has its old value in `object`.
     pub fn applies_to(&self, object: &Value) -> bool {
         self.0.iter().all(|change| {
             let mut found = Some(object);

@@ -1,11 +1,13 @@
 //! Dynamic admission control: admission webhooks and policies (admissionregistration.k8s.io), which run after the
 //! built-in plugins.
 //!
-//! Each server watches their configuration on its local replica ([`configuration`]). A write is sent to those whose
-//! rules match, converted to the API version that they request ([`admission_request`]). [`MutatingAdmission`] runs the
-//! mutating policies and webhooks sequentially, then [`ValidatingAdmission`] runs the validating ones. Writes to
-//! admissionregistration.k8s.io itself are exempt, so that a broken configuration can always be repaired.
-//! [`exemptions`] lists the requests that bypass an unresponsive webhook.
+//! Each server watches the webhook and policy configuration in its local replica of the store ([`configuration`]). A
+//! write is sent to the webhooks and policies whose rules match it, with the object converted to the API version that
+//! each of them requests ([`admission_request`]). [`MutatingAdmission`] runs the mutating policies and webhooks
+//! sequentially. Then [`ValidatingAdmission`] runs the validating policies and webhooks.
+//!
+//! Writes to admissionregistration.k8s.io itself are exempt from dynamic admission, so that a broken configuration can
+//! always be repaired. [`exemptions`] lists the requests that bypass an unresponsive webhook.
 
 mod admission_request;
 mod cel_authorizer;
@@ -109,7 +111,8 @@ impl ExternalPlugin for MutatingAdmission {
     }
 }
 
-/// Runs one mutating policy or webhook. Returns true if it must be reinvoked when another step changes the object.
+/// Runs one mutating policy or webhook. Returns true if this step must be reinvoked when another step changes the
+/// object.
 async fn run_step(
     review: &mut Review<'_>,
     table: &Table,

@@ -28,12 +28,13 @@ mod validation;
 
 use super::{BuiltinPlugin, dynamic};
 
-/// The mutating plugins. If the request changes nothing after they have run, the validating plugins are skipped.
+/// The mutating plugins. If they leave the object identical to the stored object, the request is a no-op and the
+/// validating plugins are skipped.
 pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     &namespace_lifecycle::NamespaceLifecycle,
     &crd::CrdLifecycle,
-    // In Istio, injection is a webhook and runs after the built-in plugins. Here it runs early so that the proxy gets
-    // the same defaults as other containers.
+    // In Istio, sidecar injection is a webhook and runs after the built-in plugins. Here it runs early, so that the
+    // later plugins give the proxy container the same defaults as other containers.
     &sidecar_injection::SidecarInjection,
     &ambient::Ambient,
     &limit_ranger::Defaults,
@@ -55,8 +56,8 @@ pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     // Dynamic admission runs next, followed by the server's other external plugins.
 ];
 
-/// The validating plugins. They see the object as it will be stored, except that the first one allocates Service IPs
-/// and node ports.
+/// The validating plugins. They see the object as it will be stored and do not change it. The exception is the first
+/// plugin, `ServiceAllocator`, which sets the allocated Service IPs and node ports.
 pub(super) const VALIDATING: &[&dyn BuiltinPlugin] = &[
     &service::ServiceAllocator,
     &validation::Validation,

@@ -121,7 +121,8 @@ impl Feedback {
     }
 }
 
-/// The request that an admission plugin inspects, and to which it adds mutations and warnings.
+/// The request under review. An admission plugin inspects the request through this type, and uses it to mutate the
+/// object and add warnings.
 pub struct Review<'a> {
     pub(super) write: &'a Write<'a>,
     pub(super) old: Option<&'a Value>,
@@ -133,7 +134,7 @@ pub struct Review<'a> {
 }
 
 impl<'a> Review<'a> {
-    /// Creates a review. `old` is the stored object and `object` the desired one, or null for a delete.
+    /// Creates a review. `old` is the stored object. `object` is the desired object, or null for a delete.
     pub(crate) fn new(write: &'a Write<'a>, old: Option<&'a Value>, object: Value) -> Review<'a> {
         Review {
             write,
@@ -149,8 +150,8 @@ impl<'a> Review<'a> {
         self.write.operation
     }
 
-    /// Returns the kind of the objects. Built-in kinds use the storage version regardless of the request. Custom
-    /// resources use the requested version.
+    /// Returns the kind and API version of the old and new objects. Objects of built-in kinds are in the storage
+    /// version, regardless of the version in the request. Custom resources are in the requested version.
     pub fn kind(&self) -> &Kind {
         &self.write.kind
     }
@@ -165,7 +166,8 @@ impl<'a> Review<'a> {
         self.write.target.namespace()
     }
 
-    /// Returns the object name. For a mutating plugin, it is empty if the server generates the name.
+    /// Returns the object name. If the server generates the name from `generateName`, a mutating plugin sees an empty
+    /// name.
     pub fn name(&self) -> &str {
         match self.operation() {
             Operation::Create if self.subresource().is_empty() => meta::name(&self.object),
@@ -206,7 +208,8 @@ impl<'a> Review<'a> {
         self.old
     }
 
-    /// Returns the object to be stored, or the body of an action subresource. Null for a delete.
+    /// Returns the object to be stored. For an action subresource, such as `binding`, returns the request body. For a
+    /// delete, returns null.
     pub fn object(&self) -> &Value {
         &self.object
     }
@@ -248,7 +251,8 @@ impl<'a> Review<'a> {
         self.operation() == Operation::Update && self.subresource() == "resize"
     }
 
-    /// Makes the commit conditional on `key` still having `revision`. 0 means that the key must not exist.
+    /// Makes the commit conditional on `key` still having `revision`. A `revision` of 0 means that the key must not
+    /// exist.
     pub(super) fn require_revision(&mut self, key: String, revision: Revision) {
         self.txn.compare.push(Compare::ModRevision {
             key: key.into(),
@@ -266,10 +270,13 @@ impl<'a> Review<'a> {
         });
     }
 
-    /// Runs the object through the admission chain. Returns false for a no-op update, which is not validated because
-    /// the rules may have been tightened since the object was stored. If `track` is set, records the changed fields in
-    /// `managedFields` first. Fields added by plugins stay unowned, so that server-side apply can change them without a
-    /// conflict.
+    /// Runs the object through the admission chain.
+    ///
+    /// Returns false if the request is an update that changes nothing. Such an update is not validated, because the
+    /// validation rules may have become stricter since the object was stored.
+    ///
+    /// If `track` is set, the changed fields are recorded in `managedFields` before the plugins run. Fields that
+    /// plugins add therefore have no owner, and server-side apply can change them without a conflict.
     pub(crate) fn admit(&mut self, decisions: &Decisions, track: bool) -> Result<bool, Halt> {
         self.prepare()?;
         if track && let Options::Write(options) = self.write.options {
@@ -296,8 +303,9 @@ impl<'a> Review<'a> {
     /// Applies defaults and the fields that the server sets. Idempotent.
     fn prepare(&mut self) -> Result<(), Status> {
         let (kind, new) = (&self.write.kind, &mut self.object);
-        // Zero values are not normalized for system components, which must read back exactly what they wrote. For
-        // example, the Deployment controller compares a ReplicaSet's template with the Deployment's.
+        // Normalize zero values, except in writes by system components. These components must read back exactly what
+        // they wrote. For example, the Deployment controller compares a ReplicaSet's pod template with the Deployment's
+        // pod template.
         if !self.write.identity.is_system_component()
             && (self.old.is_some() || self.write.target.subresource_name().is_empty())
         {
@@ -308,7 +316,7 @@ impl<'a> Review<'a> {
                 defaults::apply(kind, new);
                 strategy::prepare_create(kind, new, self.write.uid, self.now);
             }
-            // The body of an action subresource needs no preparation.
+            // The request body of an action subresource, such as `binding`, is not stored and needs no defaults.
             (None, _) => {}
             (Some(old), "") => {
                 defaults::apply(kind, new);
@@ -359,8 +367,8 @@ impl<'a> Review<'a> {
         Ok(())
     }
 
-    /// Reruns defaulting and the built-in mutating plugins before webhook reinvocation. Errors are ignored because the
-    /// chain runs again afterwards.
+    /// Reruns defaulting and the built-in mutating plugins before webhooks are reinvoked. Errors are ignored here,
+    /// because the built-in plugins run again after the webhooks and report the errors then.
     pub(super) fn rerun_builtin(&mut self) {
         let chain = &self.context().chain;
         if self.object.is_null() || self.prepare().is_err() {
@@ -410,7 +418,7 @@ impl<'a> Review<'a> {
 
 /// Returns an RNG seeded from the object's UID, so that every attempt of a write generates the same values.
 pub(super) fn seeded_rng(object: &Value) -> SmallRng {
-    // FNV-1a, so that every bit of the seed depends on the whole UID.
+    // Hash the UID with FNV-1a, so that the seed depends on the whole UID.
     let seed = meta::uid(object)
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {

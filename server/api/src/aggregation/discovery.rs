@@ -16,7 +16,8 @@ use super::{Aggregation, Remote, fetch};
 /// extension API server at most once in this period.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 
-/// Cached documents, keyed by APIService name and document. At most three entries per server.
+/// The cached documents, keyed by APIService name and document type. Each APIService has at most three entries: its
+/// resource list, OpenAPI v2 and OpenAPI v3.
 #[derive(Default)]
 pub(super) struct DiscoveryCache(Mutex<BTreeMap<(String, &'static str), Entry>>);
 
@@ -124,7 +125,8 @@ pub(crate) async fn add_v3(aggregator: &Aggregation, index: &mut Value) {
     }
 }
 
-/// Returns the part of each extension API server's OpenAPI v2 document that describes its group version.
+/// Returns, for each extension API server, the part of its OpenAPI v2 document that describes the group version of its
+/// APIService.
 pub(crate) async fn openapi_v2_parts(aggregator: &Aggregation) -> Vec<Value> {
     let remotes = aggregator.remotes();
     let cached = join_all(

@@ -1,8 +1,8 @@
-//! Front-proxy (request header) authentication to extension API servers. A dedicated CA, stored in a Secret that all
-//! servers share, signs the aggregator's client certificate. As in Kubernetes, the `extension-apiserver-authentication`
-//! ConfigMap publishes the CA certificate and the header names.
+//! Front-proxy (request header) authentication to extension API servers. A dedicated CA signs the aggregator's client
+//! certificate. The CA is stored in a Secret that all Trireme servers share. As in Kubernetes, the
+//! `extension-apiserver-authentication` ConfigMap publishes the CA certificate and the header names.
 //!
-//! Deleting the Secret rotates the CA. Extension API servers pick up the change from the ConfigMap.
+//! Deleting the Secret rotates the CA. Extension API servers read the new CA certificate from the ConfigMap.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,9 +18,10 @@ use crate::storage::store::{Store, Stored};
 
 pub(crate) const NAMESPACE: &str = "kube-system";
 pub(crate) const CA_SECRET: &str = "front-proxy-ca";
-/// The only client certificate name that extension API servers accept as a front proxy.
+/// The common name of the aggregator's client certificate. Extension API servers accept identity headers only from a
+/// client with this name.
 pub(crate) const CLIENT_NAME: &str = "front-proxy-client";
-/// How often the client certificate is reissued. It is valid for a year.
+/// How often the client certificate is reissued. Each certificate is valid for a year.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The front-proxy client certificate, issued on first use.

@@ -1,5 +1,5 @@
-//! Deletes the objects that extension API servers store in a terminating namespace. No controller watches their kinds,
-//! so this runs when the namespace is finalized.
+//! Deletes the objects that extension API servers store in a terminating namespace. No controller watches the kinds of
+//! these objects, so the API server deletes them when the namespace is finalized.
 
 use http::Method;
 use percent_encoding::utf8_percent_encode;
@@ -9,12 +9,13 @@ use trireme_model::{Value, meta};
 
 use super::{Aggregation, PATH_ESCAPES, Remote, call, fetch};
 
-/// Maximum number of objects of one kind deleted individually per attempt. The namespace controller retries for the
-/// rest.
+/// Maximum number of objects of one kind that are deleted one by one in each finalization attempt. The namespace
+/// controller retries the finalization until the remaining objects are deleted.
 const PAGE_SIZE: usize = 100;
 
-/// Deletes the namespace's aggregated objects, and fails while any remain. Unavailable servers, and servers whose
-/// Service is in this namespace, are skipped so that they cannot block finalization.
+/// Deletes the objects that extension API servers store in the namespace. Fails as long as any such objects remain. An
+/// extension API server is skipped if it is unavailable or if its Service is in this namespace, so that it cannot block
+/// finalization.
 pub(crate) async fn delete(aggregator: &Aggregation, namespace: &str) -> Result<(), Status> {
     let stored = aggregator.store.read_value(&NAMESPACE.key("", namespace))?;
     if stored.is_none_or(|it| meta::deletion_timestamp(&it).is_none()) {

@@ -21,7 +21,8 @@ pub(crate) const TOKEN_AUDIENCE: &str = "istio-ca";
 
 /// The keys and state needed to authenticate a request.
 pub(crate) struct Authenticator {
-    /// Holds the service accounts, bound objects and bootstrap tokens that tokens refer to.
+    /// The store, from which the authenticator reads service accounts, the objects that tokens are bound to, and
+    /// bootstrap tokens.
     store: Store,
     /// Authorizes impersonation.
     authorizer: Arc<Authorizer>,
@@ -67,7 +68,8 @@ pub(crate) fn from_certificate(der: &[u8]) -> Result<Identity, CertificateError>
     Ok(Identity::new(user, groups))
 }
 
-/// Path prefix of the Envoy gRPC services. Tokens with the mesh audience are valid only for these.
+/// The path prefix of the Envoy gRPC services. Tokens with the audience `TOKEN_AUDIENCE` are valid only for these
+/// services.
 const MESH_SERVICES: &str = "/envoy.service.";
 
 fn mesh_audiences(authenticator: &Authenticator) -> [&str; 2] {
@@ -118,8 +120,8 @@ pub struct MeshToken {
 }
 
 impl MeshToken {
-    /// Extracts the token from a mesh xDS request that a service account authenticated with a bearer token. Returns
-    /// `None` for other requests, including impersonated ones.
+    /// Extracts the bearer token from a mesh xDS request that was authenticated with a service account token. Returns
+    /// `None` for other requests, including requests that use impersonation.
     pub(crate) fn of<B>(
         authenticator: &Arc<Authenticator>,
         identity: &Identity,
@@ -165,7 +167,8 @@ async fn authenticate_token(
     if let Some(identity) = claims.identity(&authenticator.store) {
         return Ok(Some(identity));
     }
-    // This server may lag behind the one on which the service account or pod was created.
+    // This server may lag behind the server through which the service account or pod was created, so catch up and check
+    // again.
     authenticator
         .store
         .ensure_fresh(Freshness::Linearizable)
@@ -187,7 +190,7 @@ pub(crate) async fn authenticate_bootstrap_or_oidc(
     if let Some(identity) = bootstrap_identity(authenticator, id, secret)? {
         return Ok(Some(identity));
     }
-    // The token may just have been created through another server.
+    // The token may just have been created through another server, so catch up and check again.
     authenticator
         .store
         .ensure_fresh(Freshness::Linearizable)

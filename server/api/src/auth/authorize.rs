@@ -20,8 +20,8 @@ use rbac::Policy;
 
 /// Storage key prefix of the four RBAC kinds.
 const RBAC_PREFIX: &str = "/registry/rbac.authorization.k8s.io/";
-/// How long an RBAC write waits to take effect on this server, so that the client's next request sees it. The rules lag
-/// by at most one watch event.
+/// How long an RBAC write request waits for the change to take effect on this server, so that the client's next request
+/// is authorized with the new rules. The cached rules lag behind the store by at most one watch event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]

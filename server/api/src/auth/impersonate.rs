@@ -137,8 +137,8 @@ impl Impersonation {
     }
 }
 
-/// Returns the effective identity: the impersonated one if it is requested and authorized, or the caller's own if none
-/// is requested.
+/// Returns the effective identity: the impersonated identity if impersonation is requested and authorized, or the
+/// caller's own identity if impersonation is not requested.
 pub(crate) fn impersonate(
     authorizer: &Authorizer,
     caller: Identity,

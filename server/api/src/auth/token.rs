@@ -28,7 +28,7 @@ pub(crate) struct Grant<'a> {
     pub bound: Option<BoundObject>,
 }
 
-/// The object to which a token is bound. Deleting it invalidates the token.
+/// The object to which a token is bound. Deleting the object invalidates the token.
 pub(crate) struct BoundObject {
     pub kind: &'static Kind,
     pub name: String,

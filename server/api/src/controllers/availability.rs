@@ -28,7 +28,8 @@ use crate::storage::store::{Store, Stored};
 /// fetches one small discovery document per backend.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before each further sync, because the triggering change may be this controller's own write.
+/// Delay before each sync after the first. The change that triggers a sync may be this controller's own write, so
+/// without a delay the controller could run in a tight loop.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs the controller until the future is dropped. `client_ca` is the PEM of the CA that issues client certificates.

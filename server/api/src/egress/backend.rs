@@ -48,7 +48,7 @@ pub(crate) enum Backend {
         name: String,
         port: u16,
     },
-    /// An address outside the cluster's pods.
+    /// An address that does not belong to a pod of this cluster.
     Host { address: String, port: u16 },
 }
 

@@ -21,7 +21,8 @@ const SYSTEM_CA_PATHS: [&str; 2] = [
     "/etc/pki/tls/certs/ca-bundle.crt",
 ];
 
-/// Returns a TLS configuration that trusts the certificates in `bundle` (base64-encoded PEM) and those that they sign.
+/// Returns a TLS configuration that trusts the certificates in `bundle` (base64-encoded PEM) and any certificate that
+/// one of them has signed.
 pub(crate) fn config(bundle: &str) -> Result<ClientConfig, String> {
     let pem = STANDARD
         .decode(bundle)
@@ -65,8 +66,8 @@ fn system_ca_bundle() -> Result<Vec<u8>, String> {
     })
 }
 
-/// A verifier that also accepts a server certificate listed in the bundle itself. Many webhooks use a self-signed
-/// certificate as their own CA, which rustls rejects by default.
+/// A verifier that also accepts a server certificate listed in the bundle itself. Many webhooks use one self-signed
+/// certificate as both their server certificate and their CA, which rustls rejects by default.
 #[derive(Debug)]
 struct BundleVerifier {
     certificates: Vec<CertificateDer<'static>>,

@@ -76,7 +76,7 @@ fn closing_tag_offset(text: &[u8], element: &str) -> usize {
         .unwrap_or(text.len())
 }
 
-/// Copies one opening tag with its URLs rewritten. Returns its length and element name.
+/// Copies one opening tag to `out`, rewriting its URLs. Returns the tag's length in the input and its element name.
 fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
     let word = |from: usize, ends: &[u8]| {
         text[from..]

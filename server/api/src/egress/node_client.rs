@@ -22,7 +22,7 @@ use trireme_model::{Value, meta};
 use super::Egress;
 use crate::request::respond::{self, Body, BodyError};
 
-/// Timeout for connecting to a node. Short enough that the client is still waiting when the error is returned.
+/// Timeout for connecting to a node. It is short so that the error reaches the API client before that client gives up.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node agent's port if the Node's status does not specify one.
 const DEFAULT_NODE_PORT: u16 = 10250;
@@ -67,7 +67,8 @@ impl NodeClient {
         })
     }
 
-    /// Sends a request and waits for the response headers. The client must stay alive until the body has been read.
+    /// Sends a request and waits for the response headers. This `NodeClient` must stay alive until the response body
+    /// has been read.
     pub async fn send(
         &mut self,
         mut request: Request<Full<Bytes>>,

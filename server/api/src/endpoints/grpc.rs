@@ -40,14 +40,14 @@ pub(crate) fn services(handler: &Arc<Handler>, others: GrpcServices) -> GrpcServ
     match (reflection().build_v1(), reflection().build_v1alpha()) {
         (Ok(current), Ok(older)) => services.with(current).with(older),
         (Err(error), _) | (_, Err(error)) => {
-            // Only invalid built-in descriptors can cause this.
+            // This error can only occur if the built-in protobuf descriptors are invalid.
             tracing::error!(%error, "failed to enable gRPC reflection");
             services
         }
     }
 }
 
-/// Allowance for the fields of a message other than its object.
+/// Extra bytes allowed in a gRPC message, on top of the maximum object size, for the message's other fields.
 const MESSAGE_OVERHEAD_BYTES: usize = 64 * 1024;
 
 /// Converts a Status to the closest gRPC code, and attaches the Status itself as metadata.

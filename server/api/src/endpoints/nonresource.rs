@@ -119,7 +119,8 @@ pub(crate) async fn serve(
                 &document.hash,
                 Bytes::from_owner(document.bytes),
             );
-            // The index links to each document by its hash, so such a response can be cached indefinitely.
+            // The OpenAPI index links to each document with a `hash` query parameter. The URL changes when the document
+            // does, so the response to such a URL can be cached indefinitely.
             if request
                 .uri()
                 .query()

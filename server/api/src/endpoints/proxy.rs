@@ -121,7 +121,7 @@ async fn forward(
 /// Splits a path into the proxy prefix and the path to forward, including its leading slash.
 fn split(path: &str) -> (&str, &str) {
     // The prefix is `/api/v1/nodes/NAME/proxy` or `/api/v1/namespaces/NAMESPACE/KIND/NAME/proxy`. Names cannot contain
-    // a slash, so counting segments finds its end.
+    // a slash, so the end of the prefix can be found by counting path segments.
     let mut at = 0;
     let mut segments = 0;
     let namespaced = path
@@ -209,8 +209,8 @@ where
         .map_err(unreachable_error)
 }
 
-/// Builds the upstream request, and returns the client's connection if it requests an upgrade. `prefix` is the proxy
-/// path for the `X-Forwarded-*` headers, which are not sent to nodes.
+/// Builds the upstream request. If the client requests a protocol upgrade, also returns the client's connection.
+/// `prefix` is the proxy path to report in the `X-Forwarded-*` headers. Those headers are not sent to nodes.
 fn upstream_request(
     request: Request<Bytes>,
     prefix: Option<&str>,

@@ -270,8 +270,8 @@ async fn serve_nonresource(
     nonresource::serve(handler, kinds, route, request).await
 }
 
-/// Returns true for kinds whose delete response is the object rather than a Status, as in Kubernetes. Generated clients
-/// cannot decode anything else.
+/// Returns true for kinds whose delete response is the object rather than a Status, as in Kubernetes. For these kinds,
+/// generated clients can only decode the object.
 fn delete_returns_object(kind: &kinds::Kind) -> bool {
     match kind.group() {
         "" => [
@@ -329,7 +329,7 @@ impl ResourceRequest<'_> {
         let _permit = record
             .acquire_seats(self.flow_control, &self.caller, &info, self.seats(verb))
             .await?;
-        // Box the futures, or every request would be as large as the largest verb's.
+        // Box the futures. Otherwise, the future of every request would be as large as the future of the largest verb.
         match verb {
             "watch" => self.watch().boxed(),
             "list" => self.list().boxed(),
@@ -359,7 +359,8 @@ impl ResourceRequest<'_> {
         }
     }
 
-    /// Estimates the request's seats. Lists, and watches that start with a list, are sized by the data to be read.
+    /// Estimates how many API Priority and Fairness seats the request needs. For lists, and for watches that start with
+    /// a list, the estimate depends on the amount of data to be read.
     fn seats(&self, verb: &str) -> u64 {
         let resumes = !matches!(self.params.text("resourceVersion"), "" | "0")
             && !self.params.flag("sendInitialEvents");
@@ -616,7 +617,8 @@ impl ResourceRequest<'_> {
                 let body = self.request.body();
                 let decoded = body::decode_json(body).or_else(|_| body::decode_yaml(body))?;
                 // In Kubernetes, server-side apply always rejects unknown fields, regardless of `fieldValidation`.
-                // Built-in kinds only warn, for compatibility with the first release.
+                // Here, unknown fields in built-in kinds only cause a warning, for compatibility with Trireme's first
+                // release.
                 let mut options = options;
                 if target.kind.is_from_crd() && decoded.duplicates.is_empty() {
                     options.validation = FieldValidation::Strict;

@@ -225,7 +225,8 @@ fn log_query(params: &Params, query: &mut Serializer<'_, String>) -> Result<(), 
     Ok(())
 }
 
-/// Selects the container: the requested one, the default from the annotation, or the only one.
+/// Selects the container: the container named in the request, else the default container from the pod's annotation,
+/// else the pod's only container.
 fn container(requested: &str, pod: &Value) -> Result<String, Status> {
     let name = meta::name(pod);
     let names = |field: &str| -> Vec<String> {

@@ -90,7 +90,8 @@ impl WatchEncoder {
             return None;
         }
         let items = self.watcher.next().await?;
-        // Fast path for the common single event: send its shared frame without copying.
+        // Fast path for the common case of a single event: send the encoded frame, which all watchers share, without
+        // copying it.
         if let [item] = items.as_slice() {
             return Some(self.line(item).unwrap_or_else(|status| self.error(&status)));
         }

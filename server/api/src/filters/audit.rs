@@ -93,9 +93,9 @@ impl Audit {
 /// Creates the audit events of requests, once audit logging is enabled.
 pub(crate) struct Auditor {
     audit: OnceLock<Arc<Audit>>,
-    /// Identifies the original user of an impersonated request.
+    /// Used to identify the original user of an impersonated request.
     authenticator: Arc<Authenticator>,
-    /// Provides the decision and reason annotations.
+    /// Used to obtain the authorization decision and its reason, which are recorded as audit annotations.
     authorizer: Arc<Authorizer>,
 }
 

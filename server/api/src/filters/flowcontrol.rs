@@ -25,7 +25,8 @@ pub(crate) use work_estimator::WorkEstimator;
 
 /// Storage key prefix of FlowSchemas and PriorityLevelConfigurations.
 const PREFIX: &str = "/registry/flowcontrol.apiserver.k8s.io/";
-/// A request is queued for at most its timeout divided by this value, as in Kubernetes. The rest is left for execution.
+/// A request is queued for at most the request timeout divided by this value, as in Kubernetes. The rest of the timeout
+/// is left for executing the request.
 const QUEUE_TIMEOUT_DIVISOR: u32 = 4;
 const SCHEMA_HEADER: &str = "x-kubernetes-pf-flowschema-uid";
 const LEVEL_HEADER: &str = "x-kubernetes-pf-prioritylevel-uid";
@@ -50,7 +51,7 @@ struct State {
 }
 
 impl State {
-    /// Removes a ticket's waker, which would otherwise keep its task's memory alive.
+    /// Removes a ticket's waker. A waker left in the table would keep the memory of the request's task allocated.
     fn take_waker(&mut self, ticket: Ticket) -> Option<Waker> {
         self.wakers.get_mut(ticket.number())?.take()
     }
@@ -96,7 +97,8 @@ impl WaitQueues {
     }
 }
 
-/// A request's place in a queue, or its seats once it is executing. Dropping it releases them at any point.
+/// A request's place in a queue, or its seats once the request is executing. The permit can be dropped at any time,
+/// which releases the place or the seats.
 pub(crate) struct Permit {
     queues: Arc<WaitQueues>,
     ticket: Option<Ticket>,
@@ -273,7 +275,8 @@ impl WatchCache for Arc<WaitQueues> {
         events: &[Arc<Event>],
         _: Revision,
     ) -> Result<(), String> {
-        // There are about twenty objects and they rarely change, so reload them all.
+        // There are only about twenty FlowSchemas and PriorityLevelConfigurations, and they rarely change, so reload
+        // all of them on any change.
         if !events.is_empty() {
             self.reload(store)?;
         }

@@ -50,8 +50,8 @@ fn object(kind: &Kind, name: &str) -> Value {
     json!({"kind": kind.kind(), "apiVersion": kind.api_version(), "metadata": {"name": name}})
 }
 
-/// Returns the status of the scheduler and controller manager, which are healthy if there is a leader, and of each
-/// server.
+/// Returns the status of each server, and of the scheduler and the controller manager. Those two components are healthy
+/// if the cluster has a leader.
 fn components(store: &Store) -> Result<Vec<Value>, Status> {
     let component = |name: &str, error: Option<&str>| {
         let mut component = object(COMPONENT_STATUS, name);
@@ -68,7 +68,7 @@ fn components(store: &Store) -> Result<Vec<Value>, Status> {
         .then_some("the cluster has no leader");
     let parts = LEADER_COMPONENTS.map(|name| component(name, leaderless));
     let mut components = Vec::from(parts);
-    // The leader publishes the servers that it can reach in this EndpointSlice.
+    // The leader lists the reachable servers in this EndpointSlice.
     let slice = ENDPOINT_SLICE.key(API_NAMESPACE, API_SERVICE);
     let slice = store.read_value(&slice)?.unwrap_or_default();
     let endpoints = slice["endpoints"].as_array().into_iter().flatten();

@@ -24,17 +24,17 @@ use crate::storage::document::Document;
 use crate::storage::store::{Freshness, Store, Stored};
 use node::{NodeSample, NodeUsage, measure};
 
-/// How long a node's result is cached, including a failure. Limits the load on nodes from clients that poll every
-/// second.
+/// How long the result of querying a node is cached, even if the query failed. Caching limits the load that clients
+/// polling every second put on nodes.
 const CACHE_TTL: Duration = Duration::from_secs(5);
-/// Timeout for one node, after which it is omitted from the result. Nodes are queried concurrently.
+/// Timeout for querying one node. A node that times out is omitted from the result. Nodes are queried concurrently.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum age of a previous sample that is used as the baseline for current usage.
 const MAX_BASELINE_AGE: Duration = Duration::from_secs(60);
 /// Maximum number of nodes queried concurrently. Each needs a connection.
 const MAX_CONCURRENT_NODES: usize = 64;
 
-/// Recent usage by node. A node is evicted after a minute without requests.
+/// A cache of recent usage, by node. A node's entry is removed after a minute without requests.
 pub(crate) struct ResourceMetrics {
     store: Store,
     egress: Egress,

@@ -14,7 +14,7 @@ use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 use crate::storage::document::Document;
 
-/// Runs the body of an action through the admission chain.
+/// Runs the request body of an action subresource through the admission chain.
 async fn admit(
     caller: &Caller<'_>,
     target: &Target,
@@ -38,8 +38,8 @@ pub(crate) async fn connect(
     Ok(feedback.into_warnings(target))
 }
 
-/// Runs the admission chain on a body. It does not depend on a stored object, so each external plugin is called only
-/// once.
+/// Runs the admission chain on a request body. The result does not depend on a stored object, so no conflict can force
+/// a retry, and each external plugin is called only once.
 async fn run_admission(write: &Write<'_>, body: Value) -> Result<(Value, Feedback), Status> {
     let mut attempts = Attempts::begin(write.context).await?;
     loop {

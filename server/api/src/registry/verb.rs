@@ -35,7 +35,7 @@ pub(crate) struct Caller<'a> {
 }
 
 impl<'a> Caller<'a> {
-    /// Describes a write by this caller to admission.
+    /// Builds the description of a write by this caller, which admission takes as its input.
     pub fn write(
         &self,
         target: &'a Target,
@@ -46,8 +46,8 @@ impl<'a> Caller<'a> {
         Write::new(context, self.identity, target, operation, options)
     }
 
-    /// Authorizes a write and moves it off the runtime if it may be expensive. Must be called before the body is
-    /// decoded, so that only authorized callers can cause that work.
+    /// Authorizes a write, and moves it off the async runtime if it may be expensive. Must be called before the body is
+    /// decoded, so that only authorized callers can make the server do expensive decoding.
     pub async fn begin_write(
         &self,
         verb: &str,
@@ -56,8 +56,9 @@ impl<'a> Caller<'a> {
     ) -> Result<(), Status> {
         self.authorize(verb, target, None).await?;
         body::offload_if_expensive(body).await;
-        // Kinds with CEL expressions are expensive to validate. System components are exempt: controllers write status
-        // often, and only with expressions that were already validated.
+        // Kinds with CEL expressions are expensive to validate, so move the write off the async runtime. Writes by
+        // system components stay on the runtime: controllers update status often, and their writes contain only
+        // expressions that were already validated.
         if !self.identity.is_system_component() && complexity::has_expressions(&target.kind) {
             offload::leave_runtime().await;
         }
@@ -82,7 +83,7 @@ impl<'a> Caller<'a> {
             group: target.kind.group(),
             resource: target.kind.plural(),
             subresource: target.subresource_name(),
-            // A Namespace object is also covered by the RoleBindings inside it.
+            // Access to a Namespace object can also be granted by the RoleBindings in that namespace.
             namespace: match target.namespace.as_deref() {
                 None if target.kind == *trireme_model::kinds::NAMESPACE
                     && !target.name.is_empty() =>
@@ -100,8 +101,8 @@ impl<'a> Caller<'a> {
         if decision.is_ok() || self.identity.node().is_none() {
             return decision;
         }
-        // A node's access depends on its pods, which it may have seen on a more up-to-date server. Catch up and check
-        // again.
+        // A node's access depends on the pods bound to it, and the node may have learned of a new pod from a more
+        // up-to-date server. Wait for this server to catch up, and check again.
         self.registry
             .store
             .ensure_fresh(Freshness::Linearizable)

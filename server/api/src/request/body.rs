@@ -17,7 +17,7 @@ const CUSTOM_RESOURCE_TYPES: &[&str] = &["application/json", "application/yaml"]
 /// A decoded body that has not been checked against its kind's schema yet.
 pub(crate) struct Decoded {
     pub object: Value,
-    /// Parse findings that strict field validation reports, such as duplicate keys.
+    /// Problems found during parsing, such as duplicate keys. Strict field validation reports them.
     pub duplicates: Vec<String>,
 }
 

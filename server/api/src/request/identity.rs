@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-/// Members of this group bypass authorization, as in Kubernetes. It provides access when RBAC is misconfigured.
+/// Members of this group bypass authorization, as in Kubernetes. The group lets administrators regain access when RBAC
+/// is misconfigured.
 pub const MASTERS: &str = "system:masters";
 pub const AUTHENTICATED: &str = "system:authenticated";
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";

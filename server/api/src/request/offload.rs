@@ -1,9 +1,9 @@
 //! Moves expensive requests off the async runtime, which also runs Raft, leases and health checks.
 //!
-//! A request starts on the runtime, so small ones have no overhead. Before work whose cost depends on the client's
-//! input, it calls [`leave_runtime`]; from then on each poll of its future runs on an [`Executor`]. A request that
-//! waits (for a commit, a webhook or a seat) holds no thread. Without an executor, as in the simulator, all requests
-//! stay on the runtime.
+//! A request starts on the runtime, so small requests have no overhead. Before doing work whose cost depends on the
+//! client's input, a request calls [`leave_runtime`]; from then on, each poll of its future runs on an [`Executor`]. A
+//! request that waits (for a commit, a webhook or a flow control seat) holds no thread. Without an executor, as in the
+//! simulator, all requests stay on the runtime.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -14,12 +14,13 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
-/// Minimum size of a body or stored object that moves a request off the runtime. Smaller ones take milliseconds
-/// regardless of content, so ordinary pods, leases and nodes avoid the thread switches.
+/// A request moves off the async runtime if its body or the stored object has at least this size. Smaller inputs take
+/// only milliseconds to process, regardless of their content. Requests for ordinary pods, leases and nodes are below
+/// this size and avoid the thread switches.
 pub(crate) const MIN_BYTES: usize = 32 * 1024;
 
-/// Maximum number of concurrent polls on the executor, which bounds their CPU and memory. With two, one slow poll does
-/// not block all others.
+/// Maximum number of concurrent polls on the executor, which bounds their CPU and memory use. The limit is two rather
+/// than one so that a single slow poll does not block all other polls.
 const MAX_PARALLEL_POLLS: usize = 2;
 
 /// Runs CPU-bound work on another thread, within the context of the caller's tokio runtime.
@@ -32,15 +33,15 @@ pub struct BlockingPool;
 
 impl Executor for BlockingPool {
     fn execute(&self, work: Box<dyn FnOnce() + Send>) {
-        // The request awaits the result through a channel.
+        // The join handle is not needed, because the request receives the result through a channel.
         drop(tokio::task::spawn_blocking(work));
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Placement {
-    /// The current poll cannot move to the executor: it does not run under [`Offload::run`], or already runs on the
-    /// executor.
+    /// The current poll cannot move to the executor, either because it does not run under [`Offload::run`] or because
+    /// it already runs on the executor.
     Fixed,
     OnRuntime,
     Leaving,
@@ -50,7 +51,7 @@ thread_local! {
     static PLACEMENT: Cell<Placement> = const { Cell::new(Placement::Fixed) };
 }
 
-/// Restores [`Placement::Fixed`] after a poll, also if it panics.
+/// A guard that restores [`Placement::Fixed`] after a poll, even if the poll panics.
 struct Polling;
 
 impl Drop for Polling {
@@ -59,7 +60,7 @@ impl Drop for Polling {
     }
 }
 
-/// Continues the current request on the executor, if there is one.
+/// Continues the current request on the executor. Does nothing if no executor is configured.
 pub(crate) async fn leave_runtime() {
     poll_fn(|context| {
         if PLACEMENT.get() == Placement::Fixed {
@@ -101,7 +102,8 @@ impl Offload {
         }
     }
 
-    /// Runs a request, on the executor from the moment it calls [`leave_runtime`].
+    /// Runs a request. The request starts on the async runtime and moves to the executor when it calls
+    /// [`leave_runtime`].
     pub async fn run<T: Send + 'static>(&self, mut request: BoxFuture<'static, T>) -> T {
         let on_runtime = poll_fn(|context| {
             let _polling = Polling;
@@ -122,7 +124,7 @@ impl Offload {
             self.executor.execute(Box::new(move || {
                 let mut context = Context::from_waker(&waker);
                 let polled = catch_unwind(AssertUnwindSafe(|| request.as_mut().poll(&mut context)));
-                // If the client has disconnected, this drops the request.
+                // If the client has disconnected, the send fails and the request is dropped here.
                 drop(sender.send((request, polled)));
                 drop(permit);
             }));

@@ -87,8 +87,8 @@ impl Default for WriteOptions {
 const MAX_FIELD_MANAGER_BYTES: usize = 128;
 
 impl WriteOptions {
-    /// Parses the options from query parameters. `kind` is the options' kind for error messages, such as
-    /// `CreateOptions`. The field manager defaults to the product name in `agent`, the client's User-Agent.
+    /// Parses the options from query parameters. `kind` is the kind of the options object, such as `CreateOptions`, and
+    /// is used in error messages. The field manager defaults to the product name in `agent`, the client's User-Agent.
     pub fn parse(params: &Params, kind: &str, agent: &str) -> Result<WriteOptions, Status> {
         let validation = FieldValidation::parse(params.text("fieldValidation"))?;
         let manager = params.text("fieldManager");

@@ -1,4 +1,5 @@
-//! JSON pretty-printing. As in kube-apiserver, it applies to curl, Wget and browsers, or with `?pretty=true`.
+//! JSON pretty-printing. As in kube-apiserver, responses are pretty-printed for curl, Wget and browsers, and for
+//! requests with `?pretty=true`.
 
 use bytes::Bytes;
 use http::{Request, Response, header};

@@ -24,8 +24,8 @@ pub(crate) const MAX_WARNINGS: usize = 16;
 pub(crate) enum Encoding {
     Json,
     Yaml,
-    /// Used only if the client accepts nothing else, because the newest fields have no protobuf field number here and
-    /// are omitted.
+    /// Used only if the client accepts no other encoding, because this server has no protobuf field numbers for the
+    /// newest API fields and omits those fields.
     Protobuf,
 }
 
@@ -42,7 +42,7 @@ pub(crate) enum Shape {
 pub(crate) struct Accepted {
     pub encoding: Encoding,
     pub shape: Shape,
-    /// True if the client requested the shape as `meta.k8s.io/v1beta1`.
+    /// True if the client requested the Table or metadata representation in version `meta.k8s.io/v1beta1`.
     pub beta: bool,
 }
 

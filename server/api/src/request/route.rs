@@ -161,7 +161,8 @@ pub(crate) fn parse(kinds: &Kinds, path: &str) -> Result<Route, Status> {
     }
 }
 
-/// Returns the group, version and resource of an API path, whether or not they are served. Missing parts are empty.
+/// Returns the group, version and resource of an API path, whether or not this server serves that resource. Missing
+/// parts are empty.
 fn group_version_resource(path: &str) -> Option<(&str, &str, &str)> {
     let mut segments = path.split('/').filter(|segment| !segment.is_empty());
     let group = match segments.next()? {
@@ -178,13 +179,14 @@ fn group_version_resource(path: &str) -> Option<(&str, &str, &str)> {
     Some((group, version, plural))
 }
 
-/// Returns the group and resource of an unmatched path, if a CRD could define them.
+/// Returns the group and resource of a path that matched no route, if a CRD could define that resource.
 pub(crate) fn crd_candidate(path: &str) -> Option<(&str, &str)> {
     let (group, _, plural) = group_version_resource(path)?;
     (!group.is_empty() && !plural.is_empty()).then_some((group, plural))
 }
 
-/// Returns the 404 error for an unserved path, with a hint about the alternative if one is known.
+/// Returns the 404 error for a path that is not served. If an alternative to the requested resource is known, the error
+/// names it.
 pub(crate) fn not_found(kinds: &Kinds, path: &str) -> Status {
     let hint = group_version_resource(path).and_then(|(group, version, plural)| {
         trireme_model::kinds::alternative_for(kinds, group, version, plural)
@@ -215,7 +217,7 @@ fn resource(kinds: &Kinds, group: &str, version: &str, rest: &[&str]) -> Result<
         _ => return Err(Status::path_not_found()),
     };
     let target = Target::build(kinds, group, version, plural, namespace, name, subresource)?;
-    // A namespaced object requires a namespace, and a cluster-scoped one must not have one.
+    // The path of a namespaced object must include a namespace, and the path of a cluster-scoped object must not.
     let misplaced = if target.kind.is_namespaced() {
         namespace.is_empty() && !name.is_empty()
     } else {

@@ -157,7 +157,8 @@ impl Api {
         self.registry().crds.subscribe()
     }
 
-    /// Replaces the served kinds until the next CRD change. In-flight requests keep the set that they started with.
+    /// Replaces the served kinds until the next CRD change. In-flight requests keep using the kinds that were served
+    /// when they started.
     pub fn serve_kinds(&self, kinds: Arc<Kinds>) {
         self.registry().crds.set_kinds(kinds);
     }
@@ -165,7 +166,7 @@ impl Api {
     /// Applies an AuthenticationConfiguration, given as the file's content, to subsequent requests.
     ///
     /// # Errors
-    /// Returns the invalid fields. The previous configuration then stays in effect.
+    /// Returns an error that lists the invalid fields. The previous configuration then stays in effect.
     pub fn set_authentication_config(
         &self,
         file: &str,
@@ -199,8 +200,9 @@ impl Api {
         bootstrap::is_api_service_missing(&self.registry().store)
     }
 
-    /// Runs the APIService controller until `cancel` is cancelled. It registers local groups, checks availability, and
-    /// publishes the front-proxy CA and `client_ca` (PEM) to extension API servers. Called by the leader.
+    /// Runs the APIService controller until `cancel` is cancelled. The controller registers the locally served API
+    /// groups, checks the availability of APIServices, and publishes the front-proxy CA and `client_ca` (PEM) to
+    /// extension API servers. Called by the leader.
     pub fn run_api_service_controller<'a>(
         self: &'a Arc<Self>,
         client_ca: &'a str,

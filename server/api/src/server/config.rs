@@ -30,7 +30,8 @@ pub struct ApiConfig {
     pub extra_grpc: GrpcServices,
     /// gRPC methods that allow anonymous calls, such as `/trireme.v1.Cluster/Join`.
     pub open_grpc_methods: Vec<String>,
-    /// Verifies client certificates after the handshake, if the TLS layer also admits untrusted ones.
+    /// Verifies client certificates after the TLS handshake. Set if the TLS layer also accepts connections with
+    /// untrusted client certificates.
     pub client_verifier: Option<Arc<OptionalClientAuth>>,
     pub limits: Limits,
 }

@@ -23,16 +23,17 @@ pub enum Permission<'a> {
     ServerStatus,
     AddServer,
     RemoveServer,
-    /// Reading a server's unfiltered dashboard data. Servers request this from each other to answer their users'
-    /// dashboard queries.
+    /// Permission to read a server's unfiltered dashboard data. Servers request this data from each other to answer
+    /// their users' dashboard queries.
     ProxyDashboard,
-    /// Saving a backup. It requires the verb `create` rather than `get`, because a backup contains every Secret.
+    /// Permission to save a backup. It requires the verb `create` rather than `get`, so that read-only roles do not
+    /// grant it: a backup contains every Secret.
     Backup,
     EncryptionStatus,
     RotateEncryptionKey,
     RotateCa,
     MeshStatus,
-    /// Explaining how the requests of workloads in one namespace are routed.
+    /// Permission to request an explanation of how the mesh routes the requests of workloads in one namespace.
     ExplainRoute {
         namespace: &'a str,
     },

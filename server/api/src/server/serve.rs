@@ -37,21 +37,23 @@ use crate::request::respond::{self, Body};
 use crate::server::api::Api;
 use failover::Failover;
 
-/// Backoff after `accept` fails, usually because file descriptors are exhausted. Long enough for some to be freed, and
-/// short enough to go unnoticed.
+/// Backoff after `accept` fails, which usually means that the process has run out of file descriptors. The delay is
+/// long enough for some descriptors to be freed, and too short for clients to notice.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Interval and timeout of HTTP/2 pings. A dead client is detected within twice this time.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The HTTP/2 stream window, as in kube-apiserver: the most that is buffered for a request whose handler is not reading.
+/// The HTTP/2 stream window, as in kube-apiserver. This is the maximum amount of data that is buffered for a request
+/// whose handler is not reading the body.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The largest window that HTTP/2 allows (RFC 9113 §6.9.1).
 const MAX_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// How much of an oversized body is read and discarded. A client that is still sending when its stream is reset may see
-/// the reset instead of the 413 response. Draining more than five times the size limit is not worth it.
+/// Maximum number of bytes of an oversized request body that are read and discarded. The body is drained because a
+/// client that is still sending when its stream is reset may see the reset instead of the 413 response. Draining more
+/// than five times the body size limit is not worthwhile.
 const MAX_DISCARD_BYTES: usize = 8 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A source of incoming connections: a TCP listener, or the simulator's.
+/// A source of incoming connections: a TCP listener, or the simulator's listener.
 pub trait Listener: Send + 'static {
     type Io: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
@@ -166,8 +168,9 @@ async fn serve_tls(
         .map(|certificate| authenticate::from_certificate(certificate));
     let identity = identity.transpose()?;
     let http2 = session.alpn_protocol() == Some(b"h2");
-    // hyper's header timeout starts only after the first byte. An authenticated client may keep an idle HTTP/2
-    // connection; others must send a request in time.
+    // hyper's header timeout starts only after the first byte, so it does not cover a client that sends nothing. An
+    // authenticated client may keep an idle HTTP/2 connection open; all other clients must send a request within the
+    // header timeout.
     let allow_idle = http2 && identity.is_some();
     port.serve_connection(stream, identity, allow_idle, shutdown)
         .await
@@ -225,8 +228,8 @@ impl Port {
             .timer(TokioTimer::new())
             .header_read_timeout(limits.header_timeout)
             .max_buf_size(limits.max_header_bytes);
-        // Unread data consumes the connection window. Size it to cover all stream windows, so that stalled requests
-        // cannot block the others.
+        // Unread data consumes the connection window. Make the connection window large enough to cover all stream
+        // windows, so that stalled requests cannot block other requests on the connection.
         let connection_window = STREAM_WINDOW_BYTES
             .saturating_mul(limits.max_concurrent_streams)
             .clamp(STREAM_WINDOW_BYTES, MAX_WINDOW_BYTES);
@@ -387,8 +390,8 @@ async fn handle_grpc(
                 request.extensions_mut().insert(token);
             }
             request.extensions_mut().insert(identity);
-            // `Permission::require` needs the API to authorize the call. It is passed in the request because the gRPC
-            // services are built before the API.
+            // `Permission::require` needs the `Api` to authorize the call. The `Api` is passed in the request
+            // extensions because the gRPC services are built before it exists.
             request.extensions_mut().insert(api.clone());
             if let Some(impersonator) = impersonator {
                 request.extensions_mut().insert(Impersonator(impersonator));

@@ -75,7 +75,8 @@ impl CrdCache {
         }
     }
 
-    /// Waits until the served kinds include the CRD for a resource, if it has been created through any server.
+    /// Waits until the served kinds include the resource, if a CRD for the resource has been created through any
+    /// server.
     pub async fn wait_for_crd(&self, group: &str, plural: &str) -> Result<(), Status> {
         self.store.ensure_fresh(Freshness::Linearizable).await?;
         let key = CUSTOM_RESOURCE_DEFINITION.key("", &format!("{plural}.{group}"));
@@ -124,7 +125,7 @@ impl CrdWatcher {
             let crds = self.crds.values();
             let (kinds, rejected) = Kinds::serving(crds.filter_map(|(_, it)| it.as_ref()));
             for error in rejected {
-                // For example, Istio's CRDs, whose kinds are built in.
+                // This happens, for example, for Istio's CRDs, because their kinds are built in.
                 tracing::debug!(%error, "ignoring a CRD whose kind cannot be added");
             }
             self.kinds.send_replace(Arc::new(kinds));

@@ -1,4 +1,5 @@
-//! An object in a response, converted to the requested version for kinds that have several, such as Events.
+//! An object in a response. For kinds with several API versions, such as Events, the object is converted to the
+//! requested version.
 
 use std::borrow::Cow;
 

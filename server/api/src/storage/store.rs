@@ -21,25 +21,26 @@ pub(crate) use watch_cache::{WatchCache, spawn_watch_cache};
 
 /// How long a read waits for this server to reach the revision that the client requested, as in kube-apiserver.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Polling interval while waiting for that revision.
+/// Polling interval while waiting for this server to reach the revision that the client requested.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum size of the `resourceVersion` field in JSON: the key, quotes and comma, plus the largest number.
 const VERSION_BYTES: usize = 21 + 20;
 /// Initial capacity of the encoding buffer. Most objects fit, which avoids reallocation.
 const INITIAL_BUFFER_BYTES: usize = 4 << 10;
-/// The prefix of every stored object. The resourceVersion is spliced in after it.
+/// The first bytes of every stored object's JSON. When the object is served, the resourceVersion is inserted right
+/// after these bytes.
 const METADATA_PREFIX: &[u8] = b"{\"metadata\":{";
 
 #[derive(Clone)]
 pub(crate) struct Store {
     replica: Arc<Replica>,
     max_object_bytes: usize,
-    /// True once this server has caught up with the leader since it started. Until then, its state is as old as its
-    /// last shutdown.
+    /// True once this server has caught up with the leader after starting. Until then, the local state may be as old as
+    /// the server's last shutdown.
     caught_up: Arc<AtomicBool>,
 }
 
-/// A stored object. Its JSON has no resourceVersion, which is the key's `mod_revision` instead.
+/// A stored object. Its JSON contains no resourceVersion; the key's `mod_revision` serves as the resourceVersion.
 #[derive(Clone, Debug)]
 pub(crate) struct Stored {
     pub raw: Bytes,
@@ -63,8 +64,8 @@ impl Stored {
         Ok(value)
     }
 
-    /// Decodes the object without `resourceVersion` and `managedFields`; the latter makes up half of a small object.
-    /// Use this to read a few fields of many objects.
+    /// Decodes the object without `resourceVersion` and `managedFields`. This is faster than a full decode, because
+    /// `managedFields` makes up half of a small object. Use this method to read a few fields of many objects.
     pub fn decode_partial(&self) -> Result<Value, Status> {
         meta::read_unmanaged(&self.raw).map_err(|error| {
             Status::internal(format!("failed to parse a stored object as JSON: {error}"))
@@ -96,7 +97,7 @@ impl Stored {
         out.extend_from_slice(rest);
     }
 
-    /// Appends the object's metadata as JSON with its resourceVersion, without parsing it.
+    /// Appends the object's metadata as JSON, including the resourceVersion, without parsing the stored bytes.
     pub fn write_metadata(&self, out: &mut Vec<u8>) {
         let rest = self.raw.strip_prefix(METADATA_PREFIX);
         match rest.and_then(|rest| Some((rest, partial_decode::end_of_map(rest)?))) {
@@ -112,7 +113,7 @@ impl Stored {
         }
     }
 
-    /// Appends the object as JSON with its resourceVersion, without parsing it.
+    /// Appends the object as JSON, including its resourceVersion, without parsing the stored bytes.
     pub fn write_json(&self, out: &mut Vec<u8>) {
         out.reserve(self.json_bytes());
         match self.raw.strip_prefix(METADATA_PREFIX) {
@@ -144,7 +145,8 @@ impl Serialize for Unversioned<'_> {
     }
 }
 
-/// Serializes an object with `metadata` first, so that [`Stored::write_json`] can find it without parsing.
+/// Serializes an object with `metadata` first, so that [`Stored::write_json`] can find the metadata without parsing the
+/// object.
 struct MetadataFirst<'a>(&'a serde_json::Map<String, Value>);
 
 impl Serialize for MetadataFirst<'_> {
@@ -167,7 +169,8 @@ impl Serialize for MetadataFirst<'_> {
 pub(crate) enum Freshness {
     /// The read sees every write committed before it started.
     Linearizable,
-    /// The read sees whatever this server has applied, provided that it has caught up once since it started.
+    /// The read sees whatever this server has applied, provided that the server has caught up with the leader at least
+    /// once since it started.
     Any,
     /// The read sees at least this revision.
     NotOlderThan(Revision),
@@ -295,8 +298,8 @@ impl Store {
         self.replica.range(request)
     }
 
-    /// Reads all objects under a prefix that ends with a slash from the local replica, and returns them with the
-    /// revision of the read.
+    /// Reads all objects under `prefix` from the local replica, and returns them with the revision of the read. The
+    /// prefix must end with a slash.
     pub fn read_prefix(&self, prefix: &str) -> Result<(Vec<KeyValue>, Revision), Status> {
         let reply = self
             .replica

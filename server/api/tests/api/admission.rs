@@ -62,7 +62,8 @@ async fn slow_plugin_blocks_only_its_own_request() {
     };
     let (slow, cancelled) = (send("slow-1"), send("slow-2"));
     gate.entered.acquire_many(2).await.unwrap().forget();
-    // Other requests proceed, even on the same server, thread, namespace and kind.
+    // While the plugin blocks those two requests, other requests proceed, even if they use the same server, thread,
+    // namespace and kind.
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
@@ -131,8 +132,8 @@ async fn decision_is_reused_while_the_change_is_the_same() {
         ("json-patch+json", &steps, &same_field, 2),
         ("apply-patch+yaml", &full_object, &other_field, 1),
         ("apply-patch+yaml", &full_object, &same_field, 2),
-        // A full update also removes the field that the concurrent write added, so its diff changes and the plugin is
-        // called again.
+        // A full update also removes the field that the concurrent write added. The update's diff against the stored
+        // object therefore changes, and the plugin is called again.
         ("", &full_object, &other_field, 2),
         // The concurrent write changed the field that the plugin mutates.
         (
@@ -161,7 +162,7 @@ async fn decision_is_reused_while_the_change_is_the_same() {
         assert_eq!(object["data"]["key"], "2", "{case}");
         assert_eq!(object["metadata"]["labels"]["admitted"], "yes", "{case}");
     }
-    // An update does not replace the status, so a concurrent status write keeps the decision valid.
+    // An update does not replace the status, so a concurrent status write does not invalidate the plugin's decision.
     let path = format!("{DEPLOYMENTS}/d");
     cluster
         .as_user(&other, "POST", DEPLOYMENTS, deployment("d"))
@@ -195,8 +196,8 @@ async fn repeated_conflicts_return_409() {
         .patch(A, "merge-patch+json", request_body)
         .await
         .assert_error(409, "Conflict", "the object has been modified");
-    // The first conflict happened at the commit. Each later one invalidated the decision, because the value had changed
-    // again.
+    // The first conflict happened at the commit. Each later conflict invalidated the plugin's decision and caused
+    // another call, because the concurrent writer had changed the value again.
     assert_eq!(one.call_count(), 15);
 }
 
@@ -284,7 +285,8 @@ async fn random_values_are_stable_across_attempts() {
         assert_eq!(one.call_count(), 1, "{path}");
         assert_eq!(one.calls()[0]["object"]["spec"], created["spec"]);
     }
-    // A different IP is allocated only if a concurrent write took the first, which requires a new decision.
+    // A retry allocates a different IP only if a concurrent write took the IP of the first attempt. The plugin must
+    // then be called again.
     let service = json!({"metadata": {"name": "t"}, "spec": {"ports": [{"port": 80}]}});
     one.inject_conflicts([vec![("TAKE", SERVICES.to_owned(), service.clone())]]);
     let created = cluster.call("POST", SERVICES, service).await.ok();

@@ -1,5 +1,5 @@
-//! External admission plugins for tests: one that records calls and injects write conflicts, and one that blocks until
-//! released.
+//! External admission plugins for tests. One plugin records calls and injects write conflicts, and the other blocks
+//! requests until the test releases them.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -16,8 +16,8 @@ use crate::cluster::Cluster;
 
 pub type AdmitFn = fn(&mut Review<'_>) -> Result<(), Status>;
 
-/// A concurrent write: method, path and body. `POST` uses the name of the object under review, and `TAKE` creates
-/// another Service with its ClusterIP.
+/// A concurrent write: method, path and body. `POST` creates an object with the same name as the object under review.
+/// The pseudo-method `TAKE` creates another Service with the same ClusterIP as the Service under review.
 pub type Write = (&'static str, String, Value);
 
 /// A plugin that behaves like a slow webhook. It handles only the requests of `admin`.
@@ -30,8 +30,8 @@ pub struct Hook {
     calls: Mutex<Vec<Value>>,
     /// Number of write attempts that reached the plugin.
     attempts: Mutex<u32>,
-    /// Concurrent writes to inject after the plugin has decided. One group is committed between the read and the commit
-    /// of each attempt.
+    /// Concurrent writes to inject after the plugin has decided. Each write attempt consumes one group of writes, which
+    /// is committed after the attempt's read and before its commit.
     conflicts: Mutex<VecDeque<Vec<Write>>>,
     api: OnceLock<Arc<Api>>,
 }
@@ -177,7 +177,8 @@ pub fn patch(path: &str, body: Value) -> Write {
     ("PATCH", path.to_owned(), body)
 }
 
-/// A plugin that blocks requests for names starting with `slow`, and releases one per permit.
+/// A plugin that blocks requests for object names starting with `slow`. Each permit added to `open` releases one
+/// request.
 pub struct Gate {
     pub entered: Semaphore,
     pub open: Semaphore,

@@ -25,7 +25,8 @@ const METHODS_AND_TYPES: [(&str, &str); 12] = [
     ("OPTIONS", ""),
 ];
 
-/// Returns each kind's collection, object and subresource paths, except `proxy`, which leaves the server.
+/// Returns each kind's collection, object and subresource paths. The `proxy` subresource is left out, because it
+/// forwards requests to other hosts.
 fn paths() -> Vec<String> {
     let mut paths =
         Vec::from(["/", "/apis/%ff", "/api/v1/%2e%2e/a", "/openapi/v3/a"].map(str::to_owned));

@@ -26,7 +26,8 @@ async fn component_statuses_report_control_plane_health() {
         json!(["scheduler", "Healthy", "ok", ""])
     );
     assert_eq!(cells("controller-manager")[1], "Healthy");
-    // The server has a loopback address, which is never published as an endpoint.
+    // The server is reported as unhealthy because it has a loopback address, which is never published as an endpoint of
+    // the `kubernetes` Service.
     assert_eq!(cells("s1")[1], "Unhealthy");
 }
 

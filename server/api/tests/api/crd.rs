@@ -92,7 +92,8 @@ async fn kind_is_served_while_its_crd_exists() {
         finalizers,
         &json!(["customresourcecleanup.apiextensions.k8s.io"])
     );
-    // The server's own finalizer, whose name format is rejected for clients, does not block further writes.
+    // The server added its own finalizer, whose name has a format that clients may not use. That finalizer must not
+    // make further writes fail validation.
     let labelled = json!({"metadata": {"labels": {"state": "leaving"}}});
     cluster
         .patch(&path, "merge-patch+json", labelled)

@@ -158,7 +158,8 @@ async fn cancelled_request_releases_its_seat() {
     assert_eq!(executing().await, Some(0));
 }
 
-/// Measures the delay in completed requests rather than seconds, so that the bound holds on any machine.
+/// Measures the quiet client's delay as the number of requests that the flooding client completes in the meantime,
+/// rather than in seconds, so that the bound holds on any machine.
 #[tokio::test]
 async fn flooding_client_does_not_starve_another() {
     const LOOPS: usize = 250;
@@ -196,7 +197,8 @@ async fn flooding_client_does_not_starve_another() {
             .await
             .ok();
         let meanwhile = completed.load(Ordering::Acquire) - before;
-        // In a single FIFO queue, the request would wait behind nearly all of them.
+        // In a single FIFO queue, this request would wait behind nearly all of the flooding client's `LOOPS` concurrent
+        // requests.
         assert!(
             meanwhile < LOOPS / 2,
             "{meanwhile} requests completed first"

@@ -208,7 +208,7 @@ async fn admission_records_when_a_host_was_claimed() {
     let claims = annotation(&cluster, &a, CLAIMS).await;
     assert_eq!(claims, json!([{"host": "new.test", "revision": added}]));
 
-    // A replacement Ingress in the same namespace inherits both claims.
+    // A replacement Ingress in the same namespace inherits the namespace's existing claims on both hosts.
     cluster
         .call("POST", INGRESSES, for_hosts("b", &["old.test", "new.test"]))
         .await

@@ -163,7 +163,7 @@ async fn deprecated_fields_are_converted_with_a_warning() {
         })
     };
     assert_eq!(created.body["spec"]["trafficPolicy"], expected(1));
-    // A write that uses the deprecated field replaces the value stored in the current one.
+    // A write to the deprecated field replaces the value of the field that superseded it.
     let patch = json!({"spec": {"trafficPolicy": {"outlierDetection": {"consecutiveErrors": 3}}}});
     let patched = cluster.patch(&item, "merge-patch+json", patch).await;
     assert_eq!(warnings(&patched).len(), 1);
@@ -374,7 +374,7 @@ async fn pods_are_injected_in_labelled_namespaces() {
             "/var/run/secrets/kubernetes.io/serviceaccount"
         ]
     );
-    // A copy of an injected pod is not injected again.
+    // A copy of a pod that already has a sidecar does not get a second sidecar.
     let mut again = created.clone();
     again["metadata"] = json!({"name": "again"});
     let again = cluster.call("POST", PODS, again).await.ok();
@@ -483,7 +483,8 @@ async fn mesh_token_is_valid_only_for_xds() {
         .send(None, "GET", PODS, &headers, "")
         .await
         .assert_error(401, "Unauthorized", "");
-    // Authentication succeeds. This cluster serves no xDS, so the path is then not found.
+    // On the xDS path, the same token is accepted. This test cluster has no xDS service, so the request then fails with
+    // "not found" rather than 401.
     let stream = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
     let response = cluster.send(None, "POST", stream, &headers, "").await;
     assert_ne!(response.code, 401, "{}", response.body);

@@ -563,7 +563,7 @@ async fn create_on_update_matches_kubernetes() {
             .await
             .assert_error(404, "NotFound", "\"c\" not found");
     }
-    // A PUT with a UID refers to that specific object, so it does not create one.
+    // A PUT with a UID refers to one specific existing object, so the PUT does not create the object if it is missing.
     let mut deleted = lease.clone();
     deleted["metadata"]["name"] = "gone".into();
     deleted["metadata"]["uid"] = "u".into();

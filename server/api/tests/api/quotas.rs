@@ -89,7 +89,7 @@ async fn quota_usage_is_recomputed_on_status_writes() {
         .ok();
     let two = json!({"cpu": "1", "pods": "2", "services.nodeports": "0"});
     assert_eq!(used(&cluster, "all").await, two);
-    // A status from before the second pod, as a controller with a stale cache might write.
+    // Write a status that does not count the second pod, as a controller with a stale cache might do.
     let stale = json!({"hard": hard, "used": one});
     assert_eq!(status(&cluster, "all", stale.clone()).await, two);
     let path = format!("{PODS}/early");

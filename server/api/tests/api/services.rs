@@ -247,7 +247,7 @@ async fn secondary_ip_is_allocated_and_released() {
     assert_eq!(families(&single), json!(["SingleStack", ["IPv4"]]));
     let free = cluster.call("POST", SERVICES, with_ip("b", "10.43.0.8"));
     free.await.ok();
-    // Upgrading to dual-stack again allocates a new one.
+    // Upgrading to dual-stack again allocates a new secondary IP.
     let again = patch(policy("PreferDualStack")).await.ok();
     let addresses = again["spec"]["clusterIPs"].as_array().unwrap();
     assert_eq!((addresses.len(), &addresses[0]), (2, &json!("10.43.0.9")));
@@ -301,7 +301,7 @@ async fn pool_address_is_exclusive_to_one_service() {
     let message = format!("192.0.2.7 is already allocated to service default/{winner}");
     let again = assign(&cluster, loser, "192.0.2.7").await;
     again.assert_error(409, "Conflict", &message);
-    // The IP is released when its Service gets a different one or is deleted.
+    // The IP is released when its Service is assigned a different IP or is deleted.
     assign(&cluster, winner, "192.0.2.8").await.ok();
     assign(&cluster, loser, "192.0.2.7").await.ok();
     let path = format!("{SERVICES}/{winner}");
@@ -323,7 +323,8 @@ async fn unmatched_selector_or_port_produces_warning() {
         let ports = json!([{"port": 80, "targetPort": port}]);
         json!({"selector": {"app": app}, "ports": ports})
     };
-    // No warning: the pods may follow later in the same manifest.
+    // A selector that matches no pods yet causes no warning, because the pods may be defined later in the same
+    // manifest.
     let first = service("first", to("first", "http"));
     let created = cluster.call("POST", SERVICES, first).await;
     assert_eq!(warnings(&created), [""; 0]);
@@ -353,7 +354,7 @@ async fn unmatched_selector_or_port_produces_warning() {
     );
     assert_eq!(change(to("web", "http")).await, "");
     assert!(change(to("gone", "http")).await.contains("app=gone"));
-    // An unrelated update does not repeat the warning. The condition keeps reporting the problem.
+    // An unrelated update does not repeat the warning. The Service's status condition keeps reporting the problem.
     let labels = json!({"metadata": {"labels": {"a": "b"}}});
     let changed = cluster.patch(&path, "merge-patch+json", labels).await;
     assert_eq!(warnings(&changed), [""; 0]);

@@ -598,7 +598,8 @@ async fn idle_anonymous_client_is_disconnected() {
     use tokio::io::AsyncReadExt;
     let limit = std::time::Duration::from_millis(500);
     let server = serve(|config| config.limits.header_timeout = limit).await;
-    // Test a client that sends no handshake, then one that sends no request after the handshake.
+    // Test a client that never starts the TLS handshake, and then a client that completes the handshake but sends no
+    // request.
     let mut silent = tokio::net::TcpStream::connect(server.address)
         .await
         .unwrap();
@@ -674,7 +675,8 @@ async fn unread_request_bodies_do_not_block_their_http2_connection() {
     let exchange = async {
         let mut stalled = Vec::new();
         for _ in 0..STALLED_STREAMS {
-            // The client pulls the next chunk only when it has flow control window for the previous one.
+            // The client takes the next chunk from this stream only after the flow control window has allowed it to
+            // send the previous chunk.
             let (progress, mut sent) = tokio::sync::watch::channel(0);
             let chunks = futures_util::stream::repeat(Bytes::from_static(&[0; 16 * 1024]));
             let frames = chunks.map(move |chunk| {

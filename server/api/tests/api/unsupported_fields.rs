@@ -1,5 +1,5 @@
-//! Tests that accepted settings are enforced and unsupported ones rejected: Pod Security, user namespaces,
-//! NodeRestriction and bound tokens.
+//! Tests that the server enforces the settings that it accepts, and rejects unsupported settings. Covers Pod Security,
+//! user namespaces, NodeRestriction and bound tokens.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

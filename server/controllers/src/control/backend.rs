@@ -93,8 +93,8 @@ pub(super) fn is_in_family(address: &IpAddr, family: &str) -> bool {
     address.is_ipv4() == (family == "IPv4")
 }
 
-/// Returns the `appProtocol` if it is a valid qualified name. An older release may have stored an invalid one, which
-/// would make the API server reject the whole endpoints object.
+/// Returns the `appProtocol` if it is a valid qualified name. An older release may have stored an invalid value in the
+/// Service, and copying that value would make the API server reject the whole Endpoints or EndpointSlice object.
 pub(super) fn valid_app_protocol(app_protocol: Option<&String>) -> Option<String> {
     app_protocol.filter(|it| qualified(it).is_empty()).cloned()
 }
@@ -134,7 +134,8 @@ fn addresses(pod: &Pod) -> Vec<IpAddr> {
     addresses
 }
 
-/// Resolves a Service port's `targetPort` against a pod. Returns `None` if the pod has no port with that name.
+/// Resolves a Service port's `targetPort` against a pod. Returns `None` if `targetPort` is a name and the pod has no
+/// port with that name.
 fn resolve_target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     let name = match port.target_port.as_ref() {
         None | Some(IntOrString::Int(0)) => return Some(port.port),

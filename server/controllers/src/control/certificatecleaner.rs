@@ -99,7 +99,8 @@ impl Controller for CsrCleanerController {
                 namespace: String::new(),
                 name: key.name.clone(),
                 uid: request.metadata.uid.clone().unwrap_or_default(),
-                // The CSR may have been approved or denied in the meantime.
+                // Use the resource version as a precondition, because the CSR may have been approved or denied in the
+                // meantime.
                 resource_version: request.metadata.resource_version.clone(),
                 grace_seconds: None,
                 propagation: Propagation::Background,

@@ -1,5 +1,5 @@
 //! Bootstrap signer controller: signs the public `cluster-info` ConfigMap with each bootstrap token, so that a client
-//! holding a token can verify its content.
+//! holding a token can verify the ConfigMap's content.
 
 use std::collections::BTreeMap;
 

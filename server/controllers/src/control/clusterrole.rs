@@ -1,5 +1,6 @@
 //! ClusterRole aggregation controller: fills a ClusterRole that has an `aggregationRule` with the rules of all roles
-//! that its selectors match. A label is then enough to add rules for a new resource to `view`, `edit` and `admin`.
+//! that its selectors match. To add rules for a new resource to `view`, `edit` and `admin`, a user therefore only needs
+//! to create a ClusterRole with the right label.
 
 use std::sync::Arc;
 
@@ -31,8 +32,8 @@ impl Controller for ClusterRoleAggregationController {
         if kind != kinds::CLUSTER_ROLE {
             return Vec::new();
         }
-        // ClusterRoles are few and rarely change, and any of them may match by its old or new labels. Enqueue all
-        // aggregated roles.
+        // The changed ClusterRole may match an aggregation rule by its old or its new labels. ClusterRoles are few and
+        // rarely change, so simply enqueue all aggregated roles.
         view.objects
             .cluster_roles
             .iter()

@@ -22,8 +22,8 @@ use crate::view::{Object, View, controller_of};
 const NAME: &str = "cronjob-controller";
 /// Job annotation with the scheduled time, in the CronJob's time zone.
 const SCHEDULED_TIMESTAMP_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// If more schedules than this were missed, the cause is more likely clock skew than cluster downtime, so the
-/// controller emits a warning event.
+/// If more scheduled times than this limit were missed, the cause is more likely clock skew than cluster downtime, so
+/// the controller emits a warning event.
 const MAX_MISSED_SCHEDULES: u32 = 100;
 
 pub(crate) struct CronJobController;

@@ -1,7 +1,8 @@
-//! CRD naming and establishing controller: accepts the names that a CustomResourceDefinition requests unless another
-//! CRD in its group uses them, and then marks it `Established`.
+//! CRD naming and establishing controller: accepts the names that a CustomResourceDefinition requests, unless another
+//! CRD in the same API group uses them, and then marks the CRD as `Established`.
 //!
-//! Keys are API groups. Names are granted first come, first served, so all CRDs of a group must be decided together.
+//! The reconciliation key is the API group. Names are granted first come, first served, so all CRDs of a group must be
+//! reconciled together.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Deployment controller: manages one ReplicaSet per pod template, and rolls from one to the next within `maxSurge` and
-//! `maxUnavailable`.
+//! Deployment controller: manages one ReplicaSet per pod template, and moves pods from the old ReplicaSets to the new
+//! ReplicaSet within the limits of `maxSurge` and `maxUnavailable`.
 //!
 //! As in Kubernetes, each reconciliation takes one step: it scales the ReplicaSets, and the next step waits until the
 //! view reflects the result.
@@ -249,7 +249,8 @@ impl Reconciliation<'_> {
     }
 
     fn member(&self, set: &Arc<ReplicaSet>) -> Member {
-        // Use the ReplicaSet's own `minReadySeconds`. Raising it on the Deployment must not make old pods unavailable.
+        // Use the ReplicaSet's own `minReadySeconds`, so that raising the value on the Deployment does not make old
+        // pods unavailable.
         let spec = set.spec.as_ref();
         let min_ready_seconds = spec.and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
@@ -304,8 +305,8 @@ impl Reconciliation<'_> {
         let set = self.new_replica_set(rollout, revision, collisions.unwrap_or(0));
         let key = ObjectKey::of(&set.metadata);
         if self.view.replica_set(&key).is_some() {
-            // Hash collision: another template or owner uses this name. Increment `collisionCount`, which salts the
-            // next hash.
+            // Hash collision: a ReplicaSet with a different template or owner already has this name. Increment
+            // `collisionCount`, which salts the next hash.
             *collisions = Some(collisions.unwrap_or(0) + 1);
             return true;
         }
@@ -413,8 +414,9 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Copies the new ReplicaSet's revision to the Deployment. Returns true if that needs a write. The status update
-    /// then waits for the next reconciliation, because its resource version would be stale.
+    /// Copies the new ReplicaSet's revision to the Deployment. Returns true if the Deployment has to be updated for
+    /// this. In that case the status update is left to the next reconciliation, because this write changes the
+    /// Deployment's resource version.
     fn update_revision(&mut self, rollout: &Rollout) -> bool {
         let Some(newest) = &rollout.newest else {
             return false;

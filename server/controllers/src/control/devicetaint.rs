@@ -1,5 +1,5 @@
-//! Device taint eviction controller (DRA): evicts pods that use a device with a `NoExecute` taint that their
-//! ResourceClaim does not tolerate, or whose toleration has expired.
+//! Device taint eviction controller for Dynamic Resource Allocation (DRA). It evicts a pod that uses a device with a
+//! `NoExecute` taint, if the pod's ResourceClaim does not tolerate the taint or the toleration has expired.
 
 use k8s_openapi::api::core::v1::Pod;
 use trireme_model::dra::is_reserved_for;

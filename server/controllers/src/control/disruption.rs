@@ -1,7 +1,8 @@
-//! Disruption controller: computes how many disruptions each PodDisruptionBudget allows.
+//! Disruption controller: computes how many disruptions each PodDisruptionBudget (PDB) allows.
 //!
-//! The Eviction API decrements that number itself and adds the pod to `disruptedPods`, so that the pod is not counted
-//! as healthy while the view is stale.
+//! On an eviction, the Eviction API itself decrements `disruptionsAllowed` and adds the pod to `disruptedPods`. The
+//! entry keeps this controller from counting the pod as healthy while the controller's view does not show the eviction
+//! yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -221,8 +222,8 @@ fn expected_pods(view: &View, pods: &[Arc<Pod>]) -> Result<(i32, bool), String> 
     Ok((total, unmanaged))
 }
 
-/// Returns the UID and replica count of a pod's controller. A Deployment is used instead of its ReplicaSets, because
-/// they split its replicas during a rollout.
+/// Returns the UID and replica count of a pod's controller. For a ReplicaSet that belongs to a Deployment, returns
+/// those of the Deployment, because during a rollout the Deployment's replicas are split across several ReplicaSets.
 fn controller_scale(
     view: &View,
     pod: &ObjectMeta,

@@ -1,5 +1,5 @@
 //! The `DisruptionTarget` pod condition. It marks a pod that is terminated by a disruption rather than by its own
-//! failure, which a Job's pod failure policy can ignore.
+//! failure. A Job's pod failure policy can use the condition to ignore such terminations.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PodCondition, PodStatus};

@@ -1,6 +1,6 @@
 //! EndpointSlice controller: lists the pods that back each Service, at most 100 per slice.
 //!
-//! An endpoint stays in its slice and only changed slices are written, so a pod change costs one write.
+//! Endpoints are not moved between slices, and only changed slices are written, so a change to one pod costs one write.
 
 mod hints;
 
@@ -189,7 +189,8 @@ fn ports_of(slice: &EndpointSlice) -> Vec<Port> {
     ports
 }
 
-/// Returns the endpoint's pod UID, which keeps a pod in the same slice across state changes.
+/// Returns the endpoint's pod UID. Identifying endpoints by UID keeps a pod in the same slice when the pod's state
+/// changes.
 fn identity(endpoint: &Endpoint) -> String {
     endpoint
         .target_ref

@@ -1,7 +1,8 @@
 //! Garbage collector: deletes objects whose owners no longer exist, and implements foreground and orphan cascading
 //! deletion.
 //!
-//! Keys are UIDs, stored as the name of a cluster-scoped key, so objects of every kind are handled alike.
+//! The reconciliation key is an object's UID, stored as the name of a cluster-scoped key, so that objects of every kind
+//! are handled alike.
 
 use std::collections::BTreeSet;
 
@@ -145,7 +146,8 @@ fn resolve(view: &View, dependent: &ObjectMeta, reference: &OwnerReference) -> O
     }))
 }
 
-/// Deletes an object that has no live owner. If it has one, removes only the references to absent or waiting owners.
+/// Deletes an object that has no live owner. If the object still has a live owner, only removes its references to
+/// owners that are absent or in foreground deletion.
 fn collect(view: &View, object: &Object, plan: &mut Plan) {
     let metadata = object.metadata();
     let references = metadata.owner_references.as_deref().unwrap_or_default();

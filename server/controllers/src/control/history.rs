@@ -71,8 +71,8 @@ fn revision(stored: &Arc<ControllerRevision>) -> Revision {
     }
 }
 
-/// Returns the owner's revision history, and adds the writes to `plan` that make the current template its latest
-/// revision.
+/// Returns the owner's revision history. Also adds to `plan` the writes that make the current template the owner's
+/// latest revision.
 pub(super) fn history(
     view: &View,
     parent: &Parent<'_>,
@@ -156,7 +156,7 @@ pub(super) fn history(
 }
 
 impl History {
-    /// Deletes the oldest revisions that are not in use, keeping the latest `limit` of them.
+    /// Deletes the oldest unused revisions, so that at most `limit` unused revisions remain.
     pub fn truncate_history(
         &self,
         parent: &Parent<'_>,

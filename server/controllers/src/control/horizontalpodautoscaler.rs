@@ -52,7 +52,8 @@ impl Controller for HpaController {
         if kind == kinds::HORIZONTAL_POD_AUTOSCALER {
             return after.map(Object::key).into_iter().collect();
         }
-        // React only to the creation or deletion of a target. Other changes are picked up with the next metrics.
+        // React only to the creation or deletion of a scale target. Other changes are picked up by the reconciliation
+        // that runs when the next metrics arrive.
         let ((None, Some(target)) | (Some(target), None)) = (before, after) else {
             return Vec::new();
         };
@@ -131,8 +132,8 @@ fn reconcile_autoscaler(
         let cause = "Current number of replicas below Spec.MinReplicas";
         return report.rescale(target, min_replicas, cause);
     }
-    // Ignore metrics collected before the last scaling, because they do not reflect its effect. Add a second because
-    // `lastScaleTime` is truncated to whole seconds.
+    // Ignore metrics collected before the last scaling operation, because they do not reflect its effect. Add one
+    // second because `lastScaleTime` is truncated to whole seconds.
     let scaled = autoscaler.status.as_ref();
     let scaled = scaled.and_then(|status| status.last_scale_time.as_ref());
     let Some(measured) = view.pod_metrics().filter(|measured| {
@@ -205,8 +206,8 @@ fn reconcile_autoscaler(
     plan
 }
 
-/// Returns the highest replica count that any metric proposes, and that metric's description. Fails instead of scaling
-/// down if any metric is unavailable.
+/// Returns the highest replica count that any metric proposes, and that metric's description. If a metric is
+/// unavailable and the other metrics propose scaling down, returns an error instead.
 fn compute_replicas(
     context: &MetricContext<'_>,
     report: &mut StatusBuilder<'_>,
@@ -329,7 +330,7 @@ impl Target {
     }
 }
 
-/// Returns an error message if other HPAs select the same pods, in which case none of them scales.
+/// Returns an error message if other HPAs select the same pods. In that case, none of these HPAs scales its target.
 fn ambiguous_selector_error(
     view: &View,
     key: &ObjectKey,

@@ -1,8 +1,9 @@
 //! Job controller: runs pods until enough of them have succeeded or too many have failed.
 //!
-//! Every pod carries a tracking finalizer until it is counted, so that it is counted exactly once despite crashes
-//! (KEP-2307). Its UID is first added to `uncountedTerminatedPods`, then the finalizer is removed, and finally the UID
-//! is replaced by an increment of the counter.
+//! Every pod carries a tracking finalizer until it is counted, so that the pod is counted exactly once even if the
+//! controller crashes (KEP-2307). Counting takes three steps. First, the pod's UID is added to
+//! `uncountedTerminatedPods`. Next, the finalizer is removed. Finally, the UID is removed from that list and the
+//! `succeeded` or `failed` counter is incremented.
 
 mod backoff;
 mod outcome;
@@ -93,8 +94,8 @@ impl Controller for JobController {
         };
         let selector = spec.selector.clone().unwrap_or_default();
         let pods = parent.claim_pods(view, &selector, |_| true, &mut plan);
-        // The namespace controller waits for all pods to be deleted before it deletes their Job, so also remove the
-        // finalizers if the namespace is terminating.
+        // Also remove the pods' finalizers if the namespace is terminating. The namespace controller deletes the Job
+        // only after all pods are gone, so the finalizers would otherwise block the deletion of the namespace.
         if is_finished(job)
             || parent.is_terminating()
             || is_namespace_terminating(view, &key.namespace)
@@ -178,8 +179,8 @@ pub(super) fn is_complete(job: &Job) -> bool {
     status.is_some_and(|status| is_condition_true(status, "Complete"))
 }
 
-/// Removes the tracking finalizer from pods whose Job was deleted or has released them. Otherwise they could never be
-/// deleted.
+/// Removes the tracking finalizer from pods whose Job was deleted or no longer owns them. Otherwise these pods could
+/// never be deleted.
 fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
     for (_, pod) in in_namespace(&view.objects.pods, &key.namespace) {
         let metadata = &pod.metadata;
@@ -189,7 +190,8 @@ fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
         let absent = match controller_of(metadata) {
             Some(owner) if !kinds::JOB.is_named_by(&owner.api_version, &owner.kind) => continue,
             Some(owner) if owner.name != key.name || view.by_uid(&owner.uid).is_some() => continue,
-            // The view may not contain the Job yet, so make its absence a precondition.
+            // The Job may exist even though the view does not contain it yet, so make the Job's absence a precondition
+            // of the write.
             Some(owner) => vec![Absent {
                 kind: kinds::JOB.clone(),
                 namespace: key.namespace.clone(),

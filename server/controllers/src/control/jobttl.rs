@@ -59,7 +59,7 @@ impl Controller for TtlAfterFinishedController {
                 namespace: key.namespace.clone(),
                 name: key.name.clone(),
                 uid: job.metadata.uid.clone().unwrap_or_default(),
-                // The TTL may have been extended in the meantime.
+                // Use the resource version as a precondition, because the TTL may have been extended in the meantime.
                 resource_version: job.metadata.resource_version.clone(),
                 grace_seconds: None,
                 propagation: Propagation::Foreground,

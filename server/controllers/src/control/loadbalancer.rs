@@ -1,8 +1,8 @@
 //! Load balancer controller for Services of type `LoadBalancer`.
 //!
-//! If an address pool applies, each Service gets its own IP from it. Otherwise the Service is exposed on the node IPs,
-//! which all Services share. In that case a node's IP is withdrawn when the node is lost, and a port that another
-//! Service already uses is rejected.
+//! If an address pool applies to a Service, the Service gets its own IP from that pool. Otherwise the Service is
+//! exposed on the node IPs, which all such Services share. In that case, a node's IP is withdrawn when the node is
+//! lost, and a port that another Service already uses is rejected.
 
 mod pool;
 mod ports;

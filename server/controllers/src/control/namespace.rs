@@ -1,5 +1,5 @@
-//! Namespace controller: deletes the content of a terminating namespace, pods first, and then removes its finalizer.
-//! Reports in conditions what is blocking the deletion.
+//! Namespace controller: deletes the content of a terminating namespace, pods first, and then removes the namespace's
+//! finalizer. The namespace's status conditions report what is blocking the deletion.
 
 mod deletion_conditions;
 

@@ -13,11 +13,12 @@ use crate::view::{Object, View};
 
 const NAME: &str = "node-ipam-controller";
 
-/// The single key for all nodes. Concurrent reconciliations could allocate the same CIDR twice.
+/// The single reconciliation key that covers all nodes. With one key per node, concurrent reconciliations could
+/// allocate the same CIDR twice.
 const ALL: &str = "nodes";
 
 pub(crate) struct NodeIpamController {
-    /// The cluster CIDR of the primary IP family. If that is IPv6, an IPv4 CIDR may follow after a comma.
+    /// The cluster CIDR of the primary IP family. If the primary family is IPv6, an IPv4 CIDR may follow after a comma.
     pub cluster_cidr: String,
     pub node_prefix: u8,
     /// The cluster's IPv6 CIDRs, if IPv6 is enabled.
@@ -100,7 +101,7 @@ impl Controller for NodeIpamController {
         if kind != kinds::NODE {
             return Vec::new();
         }
-        // Deleting a node frees its CIDR for a node that is waiting for one.
+        // Deleting a node frees its pod CIDR, so check whether any other node is waiting for a CIDR.
         let waits = match after {
             Some(Object::Node(node)) => self.needs_cidr(node),
             _ => view.nodes().any(|node| self.needs_cidr(node)),
@@ -165,8 +166,8 @@ impl Controller for NodeIpamController {
                     namespace: String::new(),
                     name,
                     subresource: Subresource::Main,
-                    // The patch has no resource version precondition. The fields are immutable once set, and node
-                    // heartbeats would cause frequent conflicts.
+                    // The patch has no resource version precondition, because node heartbeats would cause frequent
+                    // conflicts. No precondition is needed, because the pod CIDR fields are immutable once set.
                     patch,
                 },
             ));

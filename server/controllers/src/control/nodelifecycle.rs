@@ -1,10 +1,10 @@
-//! Node lifecycle controller. When a node stops sending heartbeats, sets its conditions to `Unknown`, taints it and
-//! marks its pods not ready. Also taints nodes that report an unhealthy condition, and removes the taints when they
-//! recover.
+//! Node lifecycle controller. When a node stops sending heartbeats, the controller sets the node's conditions to
+//! `Unknown`, taints the node and marks its pods not ready. It also taints nodes that report an unhealthy condition,
+//! and removes the taints when the nodes recover.
 //!
-//! Heartbeat age is measured from when this view observed the last one (see [`crate::view`]), never by comparing the
-//! clocks of two machines. If no node sends heartbeats, the control plane is probably the one that is cut off, so no
-//! node gets a `NoExecute` taint.
+//! Heartbeat age is measured from the time at which this controller's view observed the last heartbeat (see
+//! [`crate::view`]), never by comparing the clocks of two machines. If no node sends heartbeats, the likely cause is
+//! that the control plane is cut off from the nodes, so no node gets a `NoExecute` taint.
 
 mod disruption;
 
@@ -27,9 +27,9 @@ use disruption::Disruption;
 const NAME: &str = "node-lifecycle-controller";
 
 /// A node without a heartbeat for this long is considered unreachable. The node agent renews its lease several times
-/// within this period, so that one lost renewal does not evict its pods.
+/// within this period, so that one lost renewal does not cause the node's pods to be evicted.
 pub(super) const NODE_MONITOR_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
-/// How soon to re-evaluate a node whose eviction is being held back.
+/// Delay before a node is evaluated again while the eviction of its pods is postponed.
 const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_secs(1);
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -116,7 +116,7 @@ impl Controller for NodeLifecycleController {
         if !unreachable {
             plan.requeue(NODE_MONITOR_GRACE_PERIOD - age);
         }
-        // Scan all nodes only if this one is unhealthy, not on every heartbeat.
+        // `Disruption::of` scans all nodes, so call it only if this node is unhealthy, not on every heartbeat.
         let unhealthy = unreachable || ready_status(node) != Some("True");
         let disruption = if unhealthy {
             Disruption::of(view, node)
@@ -128,7 +128,8 @@ impl Controller for NodeLifecycleController {
                 mark_pods_not_ready(view, &key.name, &mut plan);
             }
             if mark_unknown(view, node, &mut plan) {
-                // Updating the taints writes the same Node object, so wait until the view reflects this status update.
+                // Updating the taints would write the same Node object again, so postpone that until the view reflects
+                // this status update.
                 return plan;
             }
         }
@@ -144,9 +145,10 @@ impl Controller for NodeLifecycleController {
     }
 }
 
-/// Sets all heartbeat conditions of an unreachable node to `Unknown`. Returns true if that needs a write.
+/// Sets all heartbeat conditions of an unreachable node to `Unknown`. Returns true if a write was added to the plan.
 fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
-    // Return before cloning the node: during a full disruption, this runs every second for each of thousands of nodes.
+    // Return before cloning the node. During a full disruption, when no node sends heartbeats, this function runs every
+    // second for each of thousands of nodes.
     let is_marked = |type_: &&str| condition(node, type_) == Some("Unknown");
     if HEARTBEAT_CONDITIONS.iter().all(is_marked) {
         return false;
@@ -300,8 +302,8 @@ fn patch_taints(
     desired: Vec<(&'static str, &'static str)>,
     plan: &mut Plan,
 ) {
-    // Keep `timeAdded` when a node alternates between unreachable and not ready, so that it counts only once against
-    // the eviction rate limit.
+    // Keep the taint's `timeAdded` when a node alternates between unreachable and not ready, so that the node counts
+    // only once against the eviction rate limit.
     let since = no_execute_taint(node).and_then(|taint| taint.time_added.clone());
     let since = since.unwrap_or(Time(truncate_to_seconds(view.now())));
     let old: Vec<Taint> = node

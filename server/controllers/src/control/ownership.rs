@@ -26,7 +26,8 @@ pub(crate) fn controller_reference(kind: &Kind, owner: &ObjectMeta) -> OwnerRefe
     }
 }
 
-/// Returns the workloads in the object's namespace whose selector matches it, and which may therefore adopt it.
+/// Returns the workloads in the object's namespace whose selector matches the object. Any of these workloads may adopt
+/// the object.
 pub(crate) fn matching_workloads<T>(
     workloads: &BTreeMap<ObjectKey, Arc<T>>,
     object: &ObjectMeta,

@@ -14,10 +14,11 @@ use crate::intent::{Action, EventRecord, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::view::View;
 
-/// Maximum length of a generated name before its suffix: 63 (the limit for labels and hostnames) minus 5.
+/// Maximum length of the prefix of a generated name: 63 (the limit for label values and hostnames) minus the 5
+/// characters of the random suffix.
 const MAX_GENERATED_BASE_LENGTH: usize = 58;
 
-/// A workload that owns pods, and the name of the controller that reconciles it.
+/// A workload that owns pods, and the name of the controller that reconciles the workload.
 #[derive(Clone, Copy)]
 pub(super) struct Parent<'a> {
     pub controller: &'static str,
@@ -39,8 +40,8 @@ impl<'a> Parent<'a> {
         self.metadata.deletion_timestamp.is_some()
     }
 
-    /// Returns the workload's pods, including those that this plan adopts. Releases pods that its selector has stopped
-    /// matching.
+    /// Returns the workload's pods, including those that this plan adopts. Releases pods that the workload's selector
+    /// no longer matches.
     pub fn claim_pods<'v>(
         &self,
         view: &'v View,

@@ -1,9 +1,9 @@
 //! Pod garbage collector (PodGC): deletes pods on deleted nodes, terminating pods that were never scheduled, and the
-//! oldest terminated pods above a threshold. An unfinished pod is first marked `Failed`, because no node will do so and
-//! Jobs count pods by phase.
+//! oldest terminated pods when their number exceeds a threshold. An unfinished pod is first marked `Failed`, because no
+//! node will update its phase and Jobs count pods by phase.
 //!
-//! Keys are `<namespace>/<pod>` for one pod, a node name for the pods of a missing node, and [`FINISHED_PODS_KEY`] for
-//! the terminated pod threshold.
+//! The reconciliation key is `<namespace>/<pod>` for one pod, a node name for the pods of a missing node, or
+//! [`FINISHED_PODS_KEY`] for the terminated pod threshold.
 
 use std::sync::Arc;
 
@@ -24,8 +24,8 @@ const MAX_FINISHED_PODS: usize = 12_500;
 /// Maximum number of deletions per reconciliation. The next reconciliation continues once the view reflects these
 /// deletions.
 const MAX_DELETIONS: usize = 500;
-/// How long pods are kept after their Node object disappears, as in Kubernetes. A node that was deleted by mistake can
-/// register again and keep them running.
+/// How long pods are kept after their Node object disappears, as in Kubernetes. Within this time, a node that was
+/// deleted by mistake can register again and keep its pods running.
 const QUARANTINE: SignedDuration = SignedDuration::from_secs(40);
 /// The key for enforcing the terminated pod threshold. The slash ensures that it is never a node name.
 const FINISHED_PODS_KEY: &str = "finished/pods";
@@ -153,8 +153,8 @@ fn is_out_of_service(node: &Arc<Node>) -> bool {
     tainted && ready != Some("True")
 }
 
-/// Marks the pod `Failed` and then force-deletes it, skipping steps that are already done. If `node` is set, that
-/// node's absence is a precondition.
+/// Marks the pod `Failed` and then force-deletes it, skipping steps that are already done. If `node` is set, the
+/// absence of that node is a precondition of the writes.
 fn remove(view: &View, pod: &Arc<Pod>, reason: &str, node: Option<Absent>, plan: &mut Plan) {
     let fails = !is_finished(pod);
     if fails {

@@ -30,14 +30,14 @@ pub(super) struct ReplicatedWorkload<'a> {
     pub min_ready_seconds: i32,
 }
 
-/// A workload's pod counts, and the error that prevents creating more pods, if any.
+/// A workload's pod counts, and any error that prevents the controller from creating more pods.
 pub(super) struct Counts<'a> {
     pub active: i32,
     pub labelled: Option<i32>,
     pub ready: Option<i32>,
     pub available: Option<i32>,
     pub terminating: i32,
-    /// The last pod creation error, as long as pods are still missing.
+    /// The last pod creation error. Set only while the workload has fewer pods than desired.
     pub create_error: Option<&'a str>,
 }
 

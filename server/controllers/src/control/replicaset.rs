@@ -93,8 +93,8 @@ fn status(view: &View, set: &Arc<ReplicaSet>, counts: Counts<'_>) -> Option<Inte
     ))
 }
 
-/// Returns the conditions with `ReplicaFailure` set while the API server rejects pod creation. Other conditions are
-/// unchanged.
+/// Returns the ReplicaSet's conditions, which include `ReplicaFailure` for as long as the API server rejects pod
+/// creation. Other conditions are unchanged.
 fn conditions(
     old: Option<&[ReplicaSetCondition]>,
     create_error: Option<&str>,

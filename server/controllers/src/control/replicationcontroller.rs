@@ -112,8 +112,8 @@ fn status(
     ))
 }
 
-/// Returns the conditions with `ReplicaFailure` set while the API server rejects pod creation. Other conditions are
-/// unchanged.
+/// Returns the ReplicationController's conditions, which include `ReplicaFailure` for as long as the API server rejects
+/// pod creation. Other conditions are unchanged.
 fn conditions(
     old: Option<&[ReplicationControllerCondition]>,
     create_error: Option<&str>,

@@ -1,6 +1,7 @@
-//! ResourceClaim release controller (DRA): cleans up after pods that have stopped, one step per reconciliation. It
-//! removes their reservations, deallocates the claim when the last reservation is removed, deletes the claim if it was
-//! generated for one pod, and removes the claim's finalizer.
+//! ResourceClaim release controller for Dynamic Resource Allocation (DRA): cleans up after pods that have stopped, one
+//! step per reconciliation. It removes those pods' reservations from a claim, and deallocates the claim when the last
+//! reservation is removed. It then deletes the claim if the claim was generated for a single pod, and removes the
+//! claim's finalizer.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
@@ -73,8 +74,8 @@ fn is_done_with(pod: &Pod, claim: &ResourceClaim) -> bool {
     if is_finished(pod) || node_of(pod).is_none() {
         return is_finished(pod) || is_terminating(pod);
     }
-    // The claim for extended resources was created for a node without device plugins, but the pod was bound to a node
-    // that has them.
+    // A claim for extended resources is unused if it was created for a node without device plugins, but the pod was
+    // then bound to a node that provides the resources through device plugins.
     let annotations = claim.metadata.annotations.as_ref();
     annotations.is_some_and(|it| it.contains_key(EXTENDED_ANNOTATION))
         && used_by(pod).all(|it| it != ObjectKey::of(&claim.metadata))
@@ -150,7 +151,8 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
         });
     }
     // Keep the finalizer while a pod may still need the claim. The scheduler adds the finalizer before it allocates
-    // devices, so removing it here would undo that step.
+    // devices, so an unallocated claim may be in the middle of scheduling, and removing the finalizer here would undo
+    // the scheduler's first step.
     let is_awaited = owner.is_some()
         || view
             .pods_claiming(key)

@@ -1,6 +1,6 @@
-//! ResourceQuota controller: recalculates each quota's usage. The API server charges a new object in the transaction
-//! that creates it. This controller counts objects that predate the quota, and releases the usage of deleted or
-//! finished ones.
+//! ResourceQuota controller: recalculates each quota's usage. The API server charges a new object to the quota in the
+//! same transaction that creates the object. This controller counts objects that predate the quota, and releases the
+//! usage of deleted or finished objects.
 
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaStatus};
 use trireme_model::kinds::{self, Kind};

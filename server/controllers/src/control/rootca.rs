@@ -1,5 +1,5 @@
-//! Root CA publisher: maintains the `kube-root-ca.crt` ConfigMap in every namespace. It contains the CA that signs the
-//! API server certificates, so that pods can verify them.
+//! Root CA publisher: maintains the `kube-root-ca.crt` ConfigMap in every namespace. The ConfigMap contains the CA
+//! certificate with which pods verify the API server's certificate.
 
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};

@@ -35,7 +35,8 @@ fn is_terminating(cidr: &ServiceCIDR) -> bool {
     cidr.metadata.deletion_timestamp.is_some()
 }
 
-/// Returns the first Service with a cluster IP in this ServiceCIDR that only terminating ServiceCIDRs cover.
+/// Returns the first Service that depends on this ServiceCIDR: the Service has a cluster IP in this range, and every
+/// ServiceCIDR that covers the IP is terminating.
 fn dependent<'a>(view: &'a View, cidr: &ServiceCIDR) -> Option<&'a ObjectKey> {
     let needs = |address: IpAddr| {
         let mut all = view.objects.service_cidrs.values();

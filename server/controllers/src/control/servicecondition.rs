@@ -1,5 +1,5 @@
-//! Service status conditions. Several controllers write them, so each updates only its own types and preserves the
-//! content and order of the others.
+//! Service status conditions. Several controllers write these conditions, so each controller updates only its own
+//! condition types and preserves the content and order of the other conditions.
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};

@@ -1,5 +1,5 @@
-//! Service target controller: reports Services whose selector or target port matches no pod. It sets a condition while
-//! the problem lasts, and emits an event when it starts.
+//! Service target controller: reports Services whose selector or target port matches no pod. It sets a condition on the
+//! Service while the problem lasts, and emits an event when the problem first appears.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! StatefulSet controller: manages pods with stable names and storage, and creates and updates them in ordinal order.
 //!
-//! A pod name can be reused only after the Pod object is deleted, which requires its node to confirm that the pod has
-//! stopped. At most one pod per ordinal therefore runs, even when a node is unreachable.
+//! A pod name can be reused only after the Pod object is deleted, which requires the pod's node to confirm that the pod
+//! has stopped. Therefore at most one pod runs for each ordinal, even when a node is unreachable.
 
 mod identity;
 mod storage;
@@ -151,7 +151,7 @@ struct Reconciliation<'a> {
     spec: &'a StatefulSetSpec,
     history: &'a History,
     pods: Vec<&'a Arc<Pod>>,
-    /// `status.currentRevision`: the revision from before the update in progress, if there is one.
+    /// `status.currentRevision`. During a rolling update, this is the revision that the pods had before the update.
     current: Option<String>,
 }
 
@@ -244,7 +244,7 @@ impl<'a> Reconciliation<'a> {
         let in_order = self.spec.pod_management_policy.as_deref() != Some("Parallel");
         for index in self.ordinals() {
             match self.pod_with_ordinal(index) {
-                // The pod's PVCs are being deleted. Wait, and create the pod with new ones.
+                // The pod's PVCs are being deleted. Wait until they are gone, so that the pod is created with new PVCs.
                 None if storage::has_stale_claim(self.view, &self.parent, self.spec, index) => {}
                 None => self.create(index, wave, plan),
                 Some(pod) if is_finished(pod) && !is_terminating(pod) => {
@@ -300,8 +300,8 @@ impl<'a> Reconciliation<'a> {
         let is_healthy = |pod: &Arc<Pod>| is_ready(pod) && !is_terminating(pod);
         let first_unhealthy = surplus.iter().find(|pod| !is_healthy(pod));
         for pod in surplus.iter().rev() {
-            // Delete an unhealthy pod only if it is the unhealthy excess pod with the lowest ordinal. Any other may be
-            // unhealthy only because it depends on a pod with a lower ordinal.
+            // Delete an unhealthy pod only if it has the lowest ordinal among the unhealthy excess pods. Any other
+            // unhealthy pod may be unhealthy only because it depends on a pod with a lower ordinal.
             let is_first = first_unhealthy.is_some_and(|it| Arc::ptr_eq(it, pod));
             let can_delete = !in_order || is_healthy(pod) || is_first;
             if !is_terminating(pod) && can_delete {
@@ -367,8 +367,8 @@ impl<'a> Reconciliation<'a> {
         plan.push(self.parent.create(reason, &pod).in_wave(wave_of_pod));
     }
 
-    /// Returns true only when the `SilentPodReplaced` bug is injected. A pod on an unreachable node may still be
-    /// running, so it must not be force-deleted.
+    /// Always returns false, unless the `SilentPodReplaced` bug is deliberately injected for testing. A pod on an
+    /// unreachable node may still be running, so a correct controller must not force-delete it.
     fn should_force_delete(&self, pod: &Pod) -> bool {
         let node = node_of(pod).and_then(|node| self.view.node(node));
         planted::is_on(Bug::SilentPodReplaced)

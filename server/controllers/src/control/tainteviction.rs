@@ -1,5 +1,5 @@
-//! Taint eviction controller: evicts pods from a node with `NoExecute` taints, immediately if they do not tolerate them
-//! or else after `tolerationSeconds`.
+//! Taint eviction controller: evicts pods from a node with `NoExecute` taints. A pod that does not tolerate the taints
+//! is evicted immediately. A pod that tolerates them is evicted after its `tolerationSeconds`, if set.
 
 use std::sync::Arc;
 
@@ -64,7 +64,8 @@ impl Controller for TaintEvictionController {
                 .heartbeats
                 .taint_seen(&key.name, taint)
                 .unwrap_or(view.now());
-            // Use the taint's `timeAdded` if it is earlier, so that a new leader does not restart the timer.
+            // Use the taint's `timeAdded` if it is earlier than the time at which this leader first saw the taint, so
+            // that a leader change does not restart the toleration timer.
             let added = taint.time_added.as_ref().map(|at| at.0);
             added.map_or(seen, |added| added.min(seen))
         };

@@ -51,7 +51,8 @@ impl Controller for TokenCleaner {
                 namespace: key.namespace.clone(),
                 name: key.name.clone(),
                 uid: token.metadata.uid.clone().unwrap_or_default(),
-                // The expiration may have been extended in the meantime.
+                // Use the resource version as a precondition, because the token's expiration may have been extended in
+                // the meantime.
                 resource_version: token.metadata.resource_version.clone(),
                 grace_seconds: None,
                 propagation: Propagation::Background,

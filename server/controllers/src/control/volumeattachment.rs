@@ -1,8 +1,8 @@
-//! Attach/detach controller: creates a VolumeAttachment for each CSI volume and node where a pod needs it, and deletes
-//! it when no pod does.
+//! Attach/detach controller: creates a VolumeAttachment for a CSI volume on each node where a pod needs the volume, and
+//! deletes the VolumeAttachment when no pod on that node needs the volume any more.
 //!
-//! Keys are PV names. The CSI driver's external attacher acts on the VolumeAttachment, and the node waits for the
-//! result. See [`status_name`] for how a volume in use is protected from being detached.
+//! The reconciliation key is the PV name. The CSI driver's external attacher acts on the VolumeAttachment, and the node
+//! waits for the result. See [`status_name`] for how a volume in use is protected from being detached.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,8 +103,8 @@ impl Controller for AttachDetachController {
             .volume(&key.name)
             .and_then(|volume| Some((volume, csi_source(volume)?)))
         else {
-            // The CSI attacher blocks the deletion of an attached PV, so this PV was force-deleted. Delete its
-            // remaining VolumeAttachments.
+            // The PV no longer exists. The CSI attacher blocks the normal deletion of an attached PV, so any
+            // VolumeAttachments that remain are from a PV that was force-deleted. Delete them.
             let remaining = view.attachments_of(&key.name);
             let is_managed = |it: &&Arc<VolumeAttachment>| {
                 let name = it.metadata.name.as_deref();
@@ -261,8 +261,8 @@ fn is_reported_attached(node: &Node, disk: &CsiVolume<'_>) -> bool {
     attached.is_some_and(|attached| attached.iter().any(|it| it.name == disk.in_status))
 }
 
-/// Returns a patch that adds the volume to the node's `status.volumesAttached`, which allows the node to mount it, or
-/// removes it.
+/// Returns a patch that adds the volume to the node's `status.volumesAttached` if `listed` is true, and otherwise
+/// removes the volume from that list. The entry allows the node to mount the volume.
 fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Action {
     let (metadata, status) = (&node.metadata, node.status.as_ref());
     let attached = status.and_then(|status| status.volumes_attached.as_ref());

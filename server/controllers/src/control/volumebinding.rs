@@ -1,8 +1,8 @@
 //! PersistentVolume controller: binds PVCs to PVs and provisions volumes.
 //!
-//! Keys are `<namespace>/<claim>` or a PV name. Each reconciliation writes the next step, and the stored objects hold
-//! all progress, so a leader failure between steps loses nothing. The PV is reserved for the PVC before the PVC
-//! references it, so only one of two competing PVCs gets it.
+//! The reconciliation key is `<namespace>/<claim>` or a PV name. Each reconciliation performs one step, and all
+//! progress is recorded in the stored objects, so a leader failure between steps loses nothing. A PV is reserved for a
+//! PVC before the PVC references the PV, so only one of two competing PVCs gets the PV.
 
 mod claim;
 mod provision;
@@ -71,8 +71,8 @@ impl Controller for PersistentVolumeController {
                     keys.extend(claim_of_volume(volume));
                 }
             }
-            // An available PV may satisfy a pending PVC, unless that PVC uses `WaitForFirstConsumer` and the scheduler
-            // picks its PV.
+            // An available PV may satisfy a pending PVC. Skip PVCs that use `WaitForFirstConsumer`, because the
+            // scheduler picks their PVs.
             if let Some(Object::PersistentVolume(volume)) = after
                 && claim_of_volume(volume).is_none()
             {

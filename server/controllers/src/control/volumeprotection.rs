@@ -1,9 +1,9 @@
 //! Storage protection controller: blocks the deletion of PVCs that pods use, of bound PVs, and of
 //! VolumeAttributesClasses that a PVC or PV references.
 //!
-//! Keys are `<namespace>/<claim>`, or the name of a PV or class. The API server adds the protection finalizer on
-//! creation. This controller adds it to objects created by older releases, and removes it once an object is terminating
-//! and unused.
+//! The reconciliation key is `<namespace>/<claim>`, or the name of a PV or class. The API server adds the protection
+//! finalizer when an object is created. This controller adds the finalizer to objects created by older releases, and
+//! removes the finalizer once an object is terminating and unused.
 
 use std::sync::Arc;
 
@@ -23,12 +23,12 @@ const NAME: &str = "persistentvolume-protection";
 
 pub(crate) struct VolumeProtectionController;
 
-/// Returns true if the pod blocks the PVC's deletion. An unscheduled pod does not, because it cannot be scheduled while
-/// the PVC is terminating.
+/// Returns true if the pod blocks the PVC's deletion. An unscheduled pod does not block the deletion, because the pod
+/// cannot be scheduled while the PVC is terminating.
 fn uses(pod: &Pod, claim: &ObjectKey) -> bool {
     let metadata = &pod.metadata;
-    // In a foreground deletion, an ephemeral volume's PVC is deleted before its pod, so a stopped pod must not block
-    // it.
+    // When a pod is deleted in the foreground, the PVC of its ephemeral volume must be deleted before the pod. A
+    // stopped pod must therefore not block the deletion of that PVC.
     let has_stopped =
         metadata.deletion_timestamp.is_some() && metadata.deletion_grace_period_seconds == Some(0);
     node_of(pod).is_some()

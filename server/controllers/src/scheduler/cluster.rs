@@ -54,14 +54,15 @@ pub(super) struct Cluster<'a> {
     /// Lowest priority of any bound pod, computed on first use.
     lowest_priority: Option<i32>,
     domains: BTreeMap<String, Arc<Domains>>,
-    /// Cache of the nodes that have each image, keyed by the image name in the pod spec. `None` if no node has it.
+    /// A cache of the nodes that have each image, keyed by the image name in the pod spec. The value is `None` if no
+    /// node has the image.
     image_nodes: BTreeMap<String, Option<Arc<ImageNodes>>>,
     /// PVs that this plan has assigned to PVCs.
     pub assigned_volumes: BTreeSet<String>,
     /// The node that this plan has selected for each PVC to be provisioned.
     pub selected_nodes: BTreeMap<ObjectKey, String>,
-    /// UIDs of pods that the current gang may preempt even at equal priority, because they belong to a younger
-    /// incomplete gang.
+    /// The UIDs of pods that the gang being scheduled may preempt even at equal priority, because they belong to a
+    /// younger gang that has fewer than its minimum number of pods placed.
     pub yielding_pods: BTreeSet<&'a str>,
     /// PVCs mounted by pods that this plan has placed.
     pub mounted: BTreeSet<ObjectKey>,
@@ -72,7 +73,8 @@ pub(super) struct Cluster<'a> {
     pub existing_affinity: ExistingTermsCache<'a>,
 }
 
-/// The state from before a trial placement, apart from resource and pod counts.
+/// The scheduler state saved before a trial placement, so that the trial can be rolled back. Resource usage and pod
+/// counts are not saved; a rollback reverts them one placement at a time.
 pub(super) struct Checkpoint {
     seed: u64,
     next_start: usize,
@@ -99,7 +101,7 @@ impl<'a> Cluster<'a> {
         for ((key, node), (name, allocatable)) in
             view.objects.nodes.iter().zip(&view.usage.allocatable)
         {
-            // The same changes update both maps, so they have the same nodes in the same order.
+            // Both maps are updated on every Node change, so they contain the same nodes in the same order.
             debug_assert_eq!(key.name, *name);
             if node.metadata.deletion_timestamp.is_some() {
                 continue;
@@ -206,8 +208,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Starts a trial placement. Its seed depends only on `name`, so that a repeatedly failing trial always produces
-    /// the same message.
+    /// Starts a trial placement, which can later be kept or rolled back. The trial's random seed depends only on
+    /// `name`, so that a repeatedly failing trial always produces the same message.
     pub fn checkpoint(&mut self, name: &str) -> Checkpoint {
         let seed = fnv1a(name.as_bytes());
         let start = seed % self.nodes.len().max(1) as u64;

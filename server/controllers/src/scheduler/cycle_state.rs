@@ -29,8 +29,8 @@ pub(super) struct CycleState<'a> {
     pub prefers_nodes: bool,
     pub hard_spread: Vec<HardSpread>,
     pub soft_spread: Vec<SoftSpread>,
-    /// True if nodes that lack a topology label score 0. This applies to explicit constraints, not to the system
-    /// defaults.
+    /// True if a node that lacks a topology label gets a topology spread score of 0. This is the case for the pod's
+    /// explicit constraints, but not for the system default constraints.
     pub spread_needs_all_labels: bool,
     pub pod_affinity: PodAffinityState,
     pub volumes: PodVolumes,

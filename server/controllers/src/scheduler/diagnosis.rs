@@ -18,8 +18,8 @@ pub(super) enum Preemption {
 #[derive(Clone, Debug)]
 pub(super) struct Diagnosis<'a> {
     nodes: usize,
-    /// One entry per distinct reason. Messages are formatted only on demand, because most pods find a node after a few
-    /// rejections.
+    /// One entry per distinct reason, with its node count. Messages are formatted only on demand, because most pods
+    /// find a node after a few rejections and never need a message.
     rejections: Vec<(Rejection<'a>, usize)>,
     resolvable: usize,
     preemption: Preemption,

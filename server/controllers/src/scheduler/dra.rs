@@ -1,9 +1,9 @@
-//! The `DynamicResources` scheduler plugin (DRA): finds the nodes that can satisfy a pod's ResourceClaims, and
-//! allocates devices before the pod is bound.
+//! The `DynamicResources` scheduler plugin for Dynamic Resource Allocation (DRA): finds the nodes that can satisfy a
+//! pod's ResourceClaims, and allocates devices before the pod is bound.
 //!
-//! A claim first gets its finalizer, then its allocation together with the reservation. A later plan that observes
-//! these writes binds the pod. No state is therefore kept between plans, and a pod that turns out to be unschedulable
-//! releases its claims.
+//! The scheduler first adds its finalizer to a claim, and then writes the claim's allocation together with the pod's
+//! reservation. A later plan observes these writes and binds the pod. All progress is stored in the claims, so the
+//! scheduler keeps no state between plans. If a pod turns out to be unschedulable, its claims are released.
 
 mod allocation;
 mod binding;
@@ -47,7 +47,7 @@ pub(super) struct Devices {
     /// ResourceClaims as this plan will write them.
     planned: Rc<BTreeMap<ObjectKey, Arc<ResourceClaim>>>,
     selectors: Rc<Selectors>,
-    /// Steps used by all searches in this plan. See [`SearchBudget`].
+    /// The number of steps that all device searches in this plan have used. See [`SearchBudget`].
     spent: Rc<Cell<u64>>,
 }
 
@@ -63,7 +63,7 @@ impl Devices {
 /// The reason that a node cannot satisfy a pod's claims.
 #[derive(Clone, Debug)]
 pub(super) struct AllocationFailure {
-    /// Short reason, by which nodes are counted in the `FailedScheduling` message.
+    /// A short reason. The `FailedScheduling` message groups the nodes by this reason and counts them.
     pub reason: String,
     pub detail: String,
     /// True if the failure applies to every node.
@@ -87,7 +87,7 @@ impl AllocationFailure {
     }
 }
 
-/// A pod's ResourceClaims, and the requests of those that are not allocated yet.
+/// A pod's ResourceClaims, and the device requests of the claims that are not allocated yet.
 #[derive(Default)]
 struct PodRequests {
     claims: Vec<Arc<ResourceClaim>>,
@@ -98,8 +98,8 @@ struct PodRequests {
 pub(super) struct Claims {
     /// The pod's extended resources that a DeviceClass can provide.
     classes: extended::Classes,
-    /// The pod's claims and requests for each kind of node. The key lists the pod's extended resources for which such a
-    /// node has no device plugin, because those resources need a generated claim.
+    /// The pod's claims and requests, which depend on the device plugins that a node has. The key lists the pod's
+    /// extended resources for which the node has no device plugin, because those resources need a generated claim.
     requests: BTreeMap<Vec<String>, Result<PodRequests, AllocationFailure>>,
     inventory: Rc<Inventory>,
     availability: Rc<Availability>,
@@ -224,7 +224,8 @@ impl Claims {
 }
 
 impl PodRequests {
-    /// Collects the pod's claims. `extended` is the implicit claim for its extended resources, if it needs one.
+    /// Collects the pod's claims. `extended` is the generated claim for the pod's extended resources, if the pod needs
+    /// such a claim.
     fn of(
         view: &View,
         devices: &Devices,

@@ -1,7 +1,8 @@
-//! Fast path for runs of equivalent pods, such as those of a large Job: the nodes are ranked once for all of them.
+//! Fast path for runs of equivalent pods (consecutive in the scheduling queue), such as the pods of a large Job. The
+//! nodes are ranked once for the whole run.
 //!
 //! If no affinity or spread constraint applies, placing a pod changes only the free resources of one node. The best
-//! node for the next pod is then either the runner-up or the same node with its updated score.
+//! node for the next pod is then either the second-best node or the same node with its updated score.
 
 use std::collections::BinaryHeap;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use super::round::are_equivalent;
 use super::{filter, score};
 use crate::digest::mix;
 
-/// Run length at which all nodes are ranked. Ranking costs about as much as placing ten pods with sampling.
+/// The number of consecutive equivalent pods after which all nodes are ranked. Ranking all nodes costs about as much as
+/// placing ten pods by sampling nodes.
 const RANKING_THRESHOLD: usize = 16;
 
 #[derive(Default)]
@@ -51,7 +53,8 @@ fn images(pod: &Pod) -> Vec<Option<&str>> {
 }
 
 impl<'a> EquivalentPods<'a> {
-    /// Returns the node for a pod if it continues a run of equivalent pods that has a ranking.
+    /// Returns the node for a pod if the pod continues a run of equivalent pods and the nodes have been ranked for that
+    /// run.
     pub fn place(&mut self, cluster: &mut Cluster<'a>, pod: &'a Arc<Pod>) -> Option<usize> {
         let continues = self
             .last

@@ -123,7 +123,8 @@ fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
     let mut decisions = round.schedule(&pod_item).into_iter();
     let decision = decisions.find(|(other, _)| Arc::ptr_eq(other, pod));
     match decision.map(|(_, decision)| decision) {
-        // No decision means that another pod of the gang is in binding backoff. The gang is retried shortly.
+        // The pod has no decision if another pod of its gang is in backoff after a failed binding. The gang is retried
+        // shortly.
         None => {}
         Some(Decision::Scheduled {
             node,

@@ -285,8 +285,8 @@ fn standard_resources(
     ]
 }
 
-/// Cheap pre-check for a resource shortage. It runs on hundreds of nodes per pod, nearly all of which have enough
-/// capacity.
+/// A cheap pre-check for a resource shortage. It avoids the full check in the common case: the filter runs on hundreds
+/// of nodes per pod, and nearly all of those nodes have enough capacity.
 fn may_be_short(profile: &CycleState<'_>, state: &NodeState<'_>) -> bool {
     let exceeds = |(_, request, allocatable, used): &(&str, i64, i64, i64)| {
         *request > allocatable.saturating_sub(*used)

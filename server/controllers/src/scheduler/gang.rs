@@ -1,9 +1,9 @@
-//! Gang scheduling: all-or-nothing placement for the pods of a PodGroup with a minimum count.
+//! Gang scheduling: all-or-nothing placement for a gang, that is, the pods of a PodGroup with a minimum count.
 //!
-//! A gang is tried as a whole, first on the cluster as it is and then with preemption. An attempt is kept only if
-//! enough pods are placed. A pending gang therefore holds no resources, and two gangs cannot deadlock by each holding
-//! part of what the other needs. A gang that has lost some of its pods does hold resources. Among such gangs the oldest
-//! has precedence and may preempt the others.
+//! A gang is tried as a whole, first without preemption and then with preemption. An attempt is kept only if enough
+//! pods are placed. A pending gang therefore holds no resources, and two pending gangs cannot deadlock by each holding
+//! part of what the other needs. However, an incomplete gang, which has lost some of its placed pods, does hold
+//! resources. Among incomplete gangs, the oldest has precedence and may preempt the pods of the other incomplete gangs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,8 +36,8 @@ impl QueueItem<'_> {
         }
     }
 
-    /// Returns a suggestion for a gang that is missing its PodGroup or some of its pods. Returns `None` if it lacks
-    /// only capacity.
+    /// Returns a suggestion for a gang that is missing its PodGroup or some of its pods. Returns `None` if the only
+    /// obstacle is a lack of cluster capacity.
     pub fn help(&self, view: &View) -> Option<String> {
         match self {
             QueueItem::Single(_) => None,
@@ -212,7 +212,8 @@ impl<'a> Round<'a> {
             trial.failure
         );
         self.cluster.yielding_pods = match placed {
-            // A gang without placed pods holds no resources, so it cannot be part of a deadlock.
+            // A gang without placed pods holds no resources, so it cannot be part of a deadlock and no other gang has
+            // to yield to it.
             0 => BTreeSet::new(),
             _ => yielding_pods(view, gang, group),
         };
@@ -306,14 +307,16 @@ impl<'a> Round<'a> {
                 failures.remember(pod, String::new(), &diagnosis);
                 trial.unplaced.push(pod);
             }
-            // Repeat while progress is made, because new placements may satisfy the pod affinity of the remaining pods.
+            // Repeat as long as each pass places at least one pod, because new placements may satisfy the pod affinity
+            // of the remaining pods.
             if !may_retry || trial.placed.len() == before {
                 return trial;
             }
         }
     }
 
-    /// Returns the decisions for a successful trial. No pod is bound until all of them can be.
+    /// Returns the decisions for a successful trial. No pod is bound until all pods that the trial placed are ready to
+    /// be bound.
     fn trial_decisions(
         &mut self,
         trial: Trial<'a>,
@@ -361,8 +364,8 @@ fn rank<'g>(
     (created.map(|at| at.0), kind, uid)
 }
 
-/// Returns the UIDs of the pods that must yield to this gang: those of younger incomplete gangs, with equal or lower
-/// priority.
+/// Returns the UIDs of the pods that this gang may preempt to complete itself: the pods that belong to younger
+/// incomplete gangs and have equal or lower priority.
 fn yielding_pods<'a>(view: &'a View, gang: &Gang<'a>, group: &PodGroup) -> BTreeSet<&'a str> {
     let own_rank = rank(gang.kind, group);
     let own = gang.waiting.iter().map(|pod| priority(pod)).max();

@@ -1,5 +1,5 @@
-//! The `ImageLocality` score plugin: favors nodes that already have a pod's images. The nodes are looked up once per
-//! plan and image.
+//! The `ImageLocality` score plugin: favors nodes that already have a pod's images. The nodes that have an image are
+//! looked up only once per plan.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::cluster::{Cluster, NodeState};
 use super::score::{MAX_SCORE, share};
 use crate::view::View;
 
-/// A combined image size below this scores 0.
+/// A node scores 0 if the combined size of the pod's images on that node is below this value.
 const MIN_BYTES: i64 = 23 << 20;
 /// Size per container at which the score reaches its maximum.
 const MAX_BYTES: i64 = 1000 << 20;
@@ -73,7 +73,7 @@ impl ImageNodes {
     }
 }
 
-/// Those images of a pod that at least one node has.
+/// The subset of a pod's images that are present on at least one node.
 pub(super) struct Images {
     cached: Vec<Arc<ImageNodes>>,
     containers: i64,

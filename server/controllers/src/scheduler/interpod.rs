@@ -1,5 +1,5 @@
-//! The `InterPodAffinity` plugin: evaluates a pod's affinity and anti-affinity terms, and the terms of existing pods
-//! that match it.
+//! The `InterPodAffinity` plugin: evaluates the affinity and anti-affinity terms of the incoming pod (the pod being
+//! scheduled), and any terms of existing pods that select the incoming pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::view::View;
 pub(super) struct Term {
     pub domains: Arc<Domains>,
     counts: Vec<i64>,
-    /// The tally of matching pods. `None` for a term of existing pods that matches the incoming pod.
+    /// The tally that counts the pods that match the term. `None` if the term belongs to existing pods and selects the
+    /// incoming pod.
     tally: Option<TallyId>,
 }
 
@@ -45,8 +46,8 @@ impl Term {
 #[derive(Default)]
 pub(super) struct PodAffinityState {
     pub affinity: Vec<Term>,
-    /// True if no existing pod matches the affinity terms but the incoming pod matches them itself. The first pod of
-    /// such a group may be scheduled on any node.
+    /// True if no existing pod matches the affinity terms but the incoming pod matches them itself. The incoming pod is
+    /// then the first of a group of pods with affinity to each other, and may be scheduled on any node.
     is_first: bool,
     pub anti_affinity: Vec<Term>,
     pub existing_anti_affinity: Vec<Term>,
@@ -97,7 +98,8 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
     }
 }
 
-/// Returns the scope of the pods that match all terms. Only those satisfy required affinity.
+/// Returns the scope that selects the pods that match all terms. Only a pod that matches all terms satisfies required
+/// affinity.
 fn intersect_scopes(scopes: &[Scope]) -> Option<Scope> {
     let (first, rest) = scopes.split_first()?;
     let mut common = first.clone();
@@ -388,7 +390,7 @@ fn has_affinity_terms(pod: &Pod) -> bool {
 /// Weights by topology key and node index.
 type NodeWeights = BTreeMap<String, BTreeMap<usize, i64>>;
 
-/// The terms of existing pods that match an incoming pod, summed per node.
+/// The weights of the terms that belong to existing pods and select an incoming pod, summed per node.
 #[derive(Clone, Default)]
 pub(super) struct ExistingTerms {
     anti_affinity: NodeWeights,
@@ -424,8 +426,8 @@ impl ExistingTerms {
     }
 }
 
-/// Per-plan cache of existing pods' matching terms. It is computed once for each namespace and label set of incoming
-/// pods, and then updated with the plan's own placements.
+/// A per-plan cache of the terms of existing pods that select an incoming pod. An entry is computed once for each
+/// combination of the incoming pod's namespace and labels, and is then updated as the plan places pods.
 #[derive(Default)]
 pub(super) struct ExistingTermsCache<'a> {
     by_incoming_pod: BTreeMap<(Option<String>, Option<Labels>), (Pod, Arc<ExistingTerms>)>,

@@ -84,7 +84,7 @@ pub(super) fn has_requirements(spec: &PodSpec) -> bool {
 
 /// Returns true if the node matches the pod's `nodeSelector` and required node affinity.
 pub(crate) fn allows(spec: &PodSpec, node: &Node) -> bool {
-    // Fast path: most pods have neither.
+    // Fast path: most pods have neither a node selector nor required node affinity.
     if !has_requirements(spec) {
         return true;
     }

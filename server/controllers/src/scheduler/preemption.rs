@@ -1,6 +1,6 @@
 //! The `DefaultPreemption` plugin: for an unschedulable pod, picks the node where evicting lower-priority pods costs
-//! least, by kube-scheduler's criteria. Pods that conflict through anti-affinity can also be victims, if they are on
-//! that node.
+//! least, by kube-scheduler's criteria. Pods that block the incoming pod through anti-affinity can also be evicted, but
+//! only if they run on the chosen node.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating};
 use crate::view::in_namespace;
 
-/// Maximum number of candidate nodes to compare. kube-scheduler examines as many in a cluster of 1,000 nodes.
+/// Maximum number of candidate nodes to compare. kube-scheduler examines the same number in a cluster of 1,000 nodes.
 const MAX_CANDIDATES: usize = 100;
 
 /// UIDs of the pods that this plan has already preempted.
@@ -34,8 +34,10 @@ pub(super) struct Candidate<'a> {
     pub victims: Vec<&'a Arc<Pod>>,
 }
 
-/// The cost of preempting on a node, compared in order: PDB violations, highest victim priority, sum of priorities,
-/// number of victims, start time, and whether the node is not the nominated one.
+/// The cost of preempting on a node. The fields are compared in order: the number of PDB violations, the highest victim
+/// priority, the sum of the victims' priorities, the number of victims, the earliest start time among the
+/// highest-priority victims (later is cheaper), and a flag that is false for the pod's nominated node, so that this
+/// node wins a tie.
 type PreemptionCost = (
     usize,
     Option<i32>,
@@ -100,8 +102,8 @@ pub(super) fn find<'a>(
     best.map(|(_, candidate)| candidate)
 }
 
-/// Returns a minimal set of pods to evict from a node so that the incoming pod fits, and their cost. Leaves `profile`
-/// unchanged on return.
+/// Returns a minimal set of pods to evict from a node so that the incoming pod fits, and the cost of evicting them.
+/// `profile` is modified during the search and restored before the function returns.
 fn select_victims<'a>(
     cluster: &Cluster<'a>,
     profile: &mut CycleState<'_>,
@@ -132,7 +134,8 @@ fn select_victims<'a>(
         }
         return None;
     }
-    // Reprieve pods in order of importance, starting with those whose eviction would violate a PDB.
+    // Try to spare as many of the lower-priority pods as possible. Start with the pods whose eviction would violate a
+    // PDB, and within each group take the most important pod first.
     lower.sort_by_key(|pod| (Reverse(priority(pod)), started(pod), uid(pod)));
     let violating = pdb_violations(cluster, &lower);
     let is_leaving = |pod: &Pod| is_terminating(pod) || preempted.contains(uid(pod));
@@ -173,7 +176,7 @@ fn select_victims<'a>(
     Some((cost, victims))
 }
 
-/// Returns the UIDs of the pods whose eviction would violate a PDB if all were evicted in this order.
+/// Returns the UIDs of the pods whose eviction would violate a PDB if all of `pods` were evicted in the given order.
 fn pdb_violations<'a>(cluster: &Cluster<'a>, pods: &[&'a Arc<Pod>]) -> BTreeSet<&'a str> {
     let mut remaining: BTreeMap<&ObjectKey, i32> = BTreeMap::new();
     let mut violating = BTreeSet::new();

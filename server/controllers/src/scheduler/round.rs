@@ -1,4 +1,5 @@
-//! One scheduling pass: schedules the pods of a plan in order, so that each placement affects all later ones.
+//! One scheduling pass: schedules the pods of a plan in order, so that each placement takes all earlier placements into
+//! account.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -61,7 +62,8 @@ impl<'a> Round<'a> {
         claim_writes
     }
 
-    /// Reserves devices for a nominated pod within this plan. Nothing is written until its victims have terminated.
+    /// Reserves devices for a nominated pod within this plan. The pod's ResourceClaims are not written until the pods
+    /// that it preempts have terminated.
     pub fn reserve_devices(&mut self, pod: &Pod, node: usize) {
         dra::allocate(&mut self.cluster, pod, node);
     }
@@ -107,18 +109,18 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Number of distinct failed pods cached per controller: enough for all templates of a rollout, and few enough to
-/// compare with every incoming pod.
+/// Number of distinct unschedulable pods cached per controller. This is enough to cover all pod templates of a rollout,
+/// yet small enough that every incoming pod can be compared with all entries.
 const MAX_CACHED_FAILURES: usize = 8;
 
-/// Cache of the pods that were unschedulable in this plan, by controller. Equivalent pods need not be tried, because a
-/// plan only ever consumes resources.
+/// A cache of the pods that were unschedulable in this plan, by controller. A pod that is equivalent to a cached pod
+/// need not be tried: a plan never frees resources, so that pod would not fit either.
 #[derive(Default)]
 pub(super) struct FailureCache<'a> {
     by_controller: BTreeMap<&'a str, VecDeque<(&'a Arc<Pod>, String)>>,
 }
 
-/// Returns the UID of the pod's controller. Pods without one share the empty string.
+/// Returns the UID of the pod's controller, or an empty string for a pod without a controller.
 fn controller_uid(pod: &Pod) -> &str {
     controller_of(&pod.metadata).map_or("", |owner| owner.uid.as_str())
 }
@@ -158,7 +160,8 @@ impl<'a> FailureCache<'a> {
     }
 
     pub fn remember(&mut self, pod: &'a Arc<Pod>, message: String, diagnosis: &Diagnosis<'_>) {
-        // Do not cache a pod with required pod affinity, because a later placement in this plan may satisfy it.
+        // Do not cache a pod with required pod affinity, because a later placement in this plan may satisfy that
+        // affinity.
         if diagnosis.has_pod_affinity {
             return;
         }

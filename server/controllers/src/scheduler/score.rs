@@ -25,8 +25,8 @@ pub(super) const PLUGINS: [&str; 8] = [
 
 pub(super) const MAX_SCORE: i64 = 100;
 
-/// Cache of each node's resource scores for the most recent pod. The next pod usually has the same requests, and only
-/// one node has changed.
+/// A cache of each node's resource scores for the most recently scored pod. The next pod usually has the same requests,
+/// and the last placement changed only one node, so most scores can be reused.
 #[derive(Default)]
 pub(super) struct ResourceScoreCache {
     cached_for: Option<(Arc<Scheduler>, PodDemand)>,
@@ -69,8 +69,8 @@ impl ResourceScoreCache {
     }
 }
 
-/// Returns the scores per plugin, and within that per node of `nodes`. The DRA scores are empty for a pod without
-/// claims.
+/// Returns one list of scores per plugin, with one score for each node in `nodes`. The DRA plugin's list is empty for a
+/// pod without claims.
 pub(super) fn scores(
     cluster: &Cluster<'_>,
     profile: &CycleState<'_>,
@@ -168,8 +168,9 @@ fn intolerable(profile: &CycleState<'_>, taints: &[&Taint]) -> i64 {
     i64::try_from(bad.count()).unwrap_or(i64::MAX)
 }
 
-/// Returns the node's requested amount of a resource including the pod, and its allocatable amount. Returns `None` if
-/// the node has none of it, or if it is an extended resource that the pod does not request.
+/// Returns two amounts of a resource on the node: the total requested, including the pod's request, and the allocatable
+/// amount. Returns `None` if the node does not have the resource, or if the resource is an extended resource that the
+/// pod does not request.
 fn amounts(
     profile: &CycleState<'_>,
     state: &NodeState<'_>,

@@ -1,4 +1,5 @@
-//! Resource shortages: a resource of which a node has less free than a pod requests, with human-readable amounts.
+//! Resource shortages. A shortage occurs when a pod requests more of a resource than a node has free. This module also
+//! formats the amounts for messages.
 
 use std::borrow::Cow;
 

@@ -1,5 +1,5 @@
-//! The `PodTopologySpread` plugin: `DoNotSchedule` constraints filter nodes, and `ScheduleAnyway` constraints and the
-//! system defaults score them.
+//! The `PodTopologySpread` plugin. `DoNotSchedule` constraints are used to filter nodes. `ScheduleAnyway` constraints
+//! and the system default constraints are used to score nodes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -30,7 +30,8 @@ pub(super) struct HardSpread {
     counts: Vec<u32>,
     /// Whether each domain has an eligible node.
     counted: Vec<bool>,
-    /// True if there are at least `minDomains` eligible domains. Otherwise the global minimum is 0.
+    /// True if there are at least `minDomains` eligible domains. Otherwise the global minimum pod count, against which
+    /// skew is measured, is taken to be 0.
     has_min_domains: bool,
     min_domain_count: u32,
     max_skew: u32,
@@ -169,8 +170,8 @@ fn is_counted(
     true
 }
 
-/// Returns the pod's own constraints or, if it has none, its scheduler profile's default constraints with the default
-/// selector.
+/// Returns the pod's own topology spread constraints. If the pod has none, returns the default constraints of its
+/// scheduler profile, combined with the selector from [`default_selector`].
 pub(super) fn constraints<'p>(
     cluster: &Cluster<'_>,
     scheduler: &Scheduler,
@@ -280,7 +281,8 @@ fn is_per_host(key: &str) -> bool {
     key == HOSTNAME
 }
 
-/// Returns the `ScheduleAnyway` constraints, and whether a node needs all their topology labels to get a score.
+/// Returns the `ScheduleAnyway` constraints, and whether a node must have the topology labels of all these constraints
+/// to get a score.
 pub(super) fn soft(
     cluster: &mut Cluster<'_>,
     scheduler: &Scheduler,
@@ -324,7 +326,8 @@ pub(super) fn soft(
     (soft, false)
 }
 
-/// Returns the selector for default constraints, which matches the pods of the same ReplicaSet and Services.
+/// Returns the selector for default constraints. It matches the pods that belong to the same ReplicaSet and the same
+/// Services as this pod.
 fn default_selector(cluster: &Cluster<'_>, pod: &Pod) -> Option<LabelSelector> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut labels: BTreeMap<String, String> = BTreeMap::new();

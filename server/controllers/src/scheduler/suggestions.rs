@@ -69,7 +69,7 @@ fn volume_suggestion(
     }
 }
 
-/// Returns a suggestion that lists the pods that the cheapest preemption would evict, if the pod had the highest
+/// Returns a suggestion that lists the victims of the cheapest preemption, assuming that the pod had the highest
 /// possible priority.
 fn preemption_suggestion<'a>(
     cluster: &mut Cluster<'a>,

@@ -70,7 +70,7 @@ impl Counts {
     }
 }
 
-/// Identifies the tally of a [`Scope`] within one plan.
+/// Identifies the tally (the per-node count of matching pods) of a [`Scope`] within one plan.
 pub(super) type TallyId = usize;
 
 #[derive(Default)]
@@ -79,8 +79,8 @@ pub(super) struct Tallies<'a> {
     placed: Vec<(&'a Arc<Pod>, usize)>,
     placed_by_label: BTreeMap<(&'a str, &'a str), Vec<usize>>,
     tallies: Vec<Tally>,
-    /// Tally IDs by the first label that their selector requires, so that a placed pod is checked against few
-    /// selectors.
+    /// Tally IDs, indexed by the first label that the tally's selector requires. With this index, a newly placed pod
+    /// has to be checked against only a few selectors.
     by_label: BTreeMap<(String, String), Vec<TallyId>>,
     without_label: Vec<TallyId>,
 }

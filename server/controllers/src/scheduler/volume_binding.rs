@@ -48,7 +48,7 @@ impl UnboundClaim {
     }
 }
 
-/// An unbound PVC and the existing PV assigned to it, or `None` if one must be provisioned.
+/// An unbound PVC and the existing PV assigned to it. The PV is `None` if a new volume must be provisioned.
 type Assignment<'a> = (&'a UnboundClaim, Option<&'a Arc<PersistentVolume>>);
 
 /// The volume scheduling state of one pod.
@@ -57,9 +57,11 @@ pub(super) struct PodVolumes {
     /// A PVC error that rules out every node.
     pub claim_error: Option<Arc<str>>,
     bound: Vec<Arc<PersistentVolume>>,
-    /// Unbound PVCs, smallest first so that larger PVs remain for larger PVCs, and then by name. See [`pre_bind`].
+    /// The unbound PVCs, sorted by size and then by name. The smallest PVC is assigned first, so that larger PVs remain
+    /// for larger PVCs. See also [`pre_bind`].
     unbound: Vec<UnboundClaim>,
-    /// True if a PVC has a PV but its phase is not `Bound` yet. The node would reject the pod.
+    /// True if a PVC has a PV but the PVC's phase is not `Bound` yet. The node would reject the pod if the pod were
+    /// bound now.
     binding_in_progress: bool,
     /// True if a PVC is bound to a PV that does not exist.
     lost: bool,
@@ -269,8 +271,8 @@ impl PodVolumes {
         details.join("; ")
     }
 
-    /// Assigns each unbound PVC an existing PV on the node, or `None` if one can be provisioned. Fails with the first
-    /// PVC for which neither is possible.
+    /// Assigns each unbound PVC an existing PV on the node, or `None` if a new volume can be provisioned there. If
+    /// neither is possible for some PVC, returns the first such PVC as the error.
     fn assign(&self, node: &Node) -> Result<Vec<Assignment<'_>>, &UnboundClaim> {
         // Most pods have no unbound PVCs, so avoid cloning the set for them.
         if self.unbound.is_empty() {
@@ -308,8 +310,9 @@ impl PodVolumes {
     }
 }
 
-/// Returns the writes that bind the pod's PVCs for a node, which must happen before the pod is bound. The list is empty
-/// if they were already made and the PV controller has not finished. Returns `None` if all PVCs are bound.
+/// Returns the writes that bind the pod's PVCs to volumes on a node. These writes must happen before the pod is bound.
+/// The list is empty if the writes were already made but the PV controller has not completed the binding. Returns
+/// `None` if all PVCs are bound.
 pub(super) fn pre_bind(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Option<Vec<Intent>> {
     let pod_volumes = PodVolumes::of(cluster, pod);
     if pod_volumes.unbound.is_empty() && !pod_volumes.binding_in_progress {

@@ -1,8 +1,8 @@
 //! What-if simulation for `trireme explain --what-if`: predicts where the pods of new or changed workloads would run.
 //!
 //! The controllers that create pods and volumes run on a private view, alternating with the scheduler until nothing
-//! changes. A StatefulSet therefore starts its pods one by one, and a changed Deployment rolls within its limits. A
-//! scheduled pod becomes ready immediately.
+//! changes. Because the real controllers are used, a StatefulSet starts its pods one by one, and a changed Deployment
+//! rolls out within `maxSurge` and `maxUnavailable`. A scheduled pod becomes ready immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use crate::key::ObjectKey;
 use crate::pod::{is_active, node_of};
 use crate::view::{Change, Object, Transition, View, ViewError, controller_of};
 
-/// Maximum number of reconciliations. Each pod needs about three, and a large cluster has around ten thousand pods, so
-/// a simulation that needs more is not converging.
+/// Maximum number of reconciliations. Each pod needs about three reconciliations, and a large cluster has around ten
+/// thousand pods, so a simulation that exceeds this limit is not converging.
 const MAX_RECONCILIATIONS: usize = 100_000;
 
 /// Fixed seed, so that the same input gives the same result.
@@ -81,7 +81,8 @@ pub enum WhatIfError {
     NotConverged,
 }
 
-/// Returns true if objects of this kind are or create pods, and so get an [`Outcome`].
+/// Returns true if this kind is Pod or a workload kind that creates pods. Only objects of such kinds get an
+/// [`Outcome`].
 pub fn has_pods(kind: &Kind) -> bool {
     let mut simulated = simulated_controllers().into_iter();
     !affects_placement(kind) && simulated.any(|(existing, _)| existing == kind)
@@ -158,7 +159,7 @@ struct Simulation<'a> {
     view: View,
     controllers: Vec<Box<dyn Controller>>,
     admit: &'a dyn Fn(&mut Value),
-    /// For each UID, the index of the input object that it derives from.
+    /// For each object UID, the index of the input object from which that object derives.
     origins: BTreeMap<String, usize>,
     /// Work queue of (controller index, key) pairs.
     work_queue: BTreeSet<(usize, ObjectKey)>,
@@ -238,8 +239,8 @@ impl Simulation<'_> {
         }
     }
 
-    /// Returns the index of the input object that this object derives from: itself, its controller or its controller's
-    /// controller.
+    /// Returns the index of the input object from which this object derives. The input object is either this object
+    /// itself, its controller, or its controller's controller.
     fn origin(&self, metadata: &ObjectMeta) -> Option<usize> {
         let origin_of = |uid: &str| self.origins.get(uid).copied();
         origin_of(metadata.uid.as_deref()?).or_else(|| {
@@ -357,7 +358,8 @@ impl Simulation<'_> {
         let placements = self.placements();
         let any = !placements.is_empty();
         for placement in placements {
-            // Devices count as allocated only once the claim's status shows it, which takes one or two more passes.
+            // Devices count as allocated only once the allocation is in the claim's status, which takes one or two more
+            // scheduling passes.
             let has_claims = self
                 .view
                 .pod(&placement.pod)
@@ -392,7 +394,7 @@ impl Simulation<'_> {
         status.conditions = Some(vec![PodCondition {
             type_: "Ready".to_owned(),
             status: "True".to_owned(),
-            // Use the epoch, so that any `minReadySeconds` is satisfied.
+            // Use the Unix epoch as the time at which the pod became ready, so that any `minReadySeconds` is satisfied.
             last_transition_time: Some(Time(Timestamp::UNIX_EPOCH)),
             ..PodCondition::default()
         }]);

@@ -24,7 +24,7 @@ pub(crate) type Pool = (String, String);
 pub struct Slice {
     pub metadata: ObjectMeta,
     pub spec: ResourceSliceSpec,
-    /// The selector input for each device.
+    /// For each device, the properties against which CEL selectors are evaluated.
     pub properties: Vec<DeviceProperties>,
 }
 
@@ -141,7 +141,7 @@ impl View {
         )
     }
 
-    /// Returns the pods that reference a ResourceClaim, whether or not it is reserved for them.
+    /// Returns the pods that reference a ResourceClaim, whether or not the claim is reserved for those pods.
     pub(crate) fn pods_claiming(&self, claim: &ObjectKey) -> Vec<&Arc<Pod>> {
         lookup(
             self.index.devices.pods_by_claim.get(claim),

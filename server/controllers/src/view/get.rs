@@ -204,7 +204,8 @@ impl View {
             .filter_map(|key| self.objects.pods.get(key))
     }
 
-    /// Returns the pods in a namespace that have all these labels. With no labels, returns all its pods.
+    /// Returns the pods in a namespace that have all these labels. If `labels` is empty, returns all pods in the
+    /// namespace.
     pub fn pods_labelled<'a>(
         &'a self,
         namespace: &'a str,

@@ -1,8 +1,9 @@
-//! Node heartbeat tracking, in the view's own time.
+//! Node heartbeat tracking, based on the view's own clock.
 //!
 //! A node timestamps its Lease renewals and its `Ready` condition with its own clock, which may be skewed. The view
-//! therefore records when it first observed each renewal and ignores the timestamp's value. A new leader's view
-//! observes every node for the first time, so all nodes get a full grace period.
+//! therefore records when it first observed each renewal, and uses the node's timestamp only to detect that a renewal
+//! happened. After a leader change, the new leader's view observes every node for the first time, so all nodes get a
+//! full grace period.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +32,7 @@ pub(crate) struct Heartbeats {
     statuses: BTreeMap<String, Observation>,
     /// When the last heartbeat from any node was observed, including nodes that have since been deleted.
     latest: Option<Timestamp>,
-    /// When each `NoExecute` taint of a node was first observed, by node, and by taint key and value.
+    /// When each `NoExecute` taint was first observed. Keyed by node name, and then by taint key and value.
     taints: BTreeMap<String, BTreeMap<(String, Option<String>), Timestamp>>,
 }
 
@@ -44,8 +45,8 @@ fn renewal(lease: &Lease) -> Option<Timestamp> {
         .map(|renewed| renewed.0)
 }
 
-/// Returns the `Ready` condition if the node agent wrote it. The status `Unknown` comes from the node lifecycle
-/// controller.
+/// Returns the `Ready` condition if the node agent wrote it. A condition with the status `Unknown` is ignored, because
+/// the node lifecycle controller writes that status.
 fn ready(node: &Node) -> Option<&NodeCondition> {
     let mut conditions = node.status.as_ref()?.conditions.as_ref()?.iter();
     conditions.find(|condition| condition.type_ == "Ready" && condition.status != "Unknown")

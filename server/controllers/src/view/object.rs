@@ -1,5 +1,5 @@
-//! The view's object types. Kinds whose content a controller or the scheduler reads are stored typed. All others keep
-//! only their metadata, for garbage collection and namespace deletion.
+//! The view's object types. If a controller or the scheduler reads the content of a kind, its objects are stored as
+//! typed structs. For all other kinds, the view keeps only the metadata, for garbage collection and namespace deletion.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,8 +46,8 @@ pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
 
 pub(crate) type Store<T> = BTreeMap<ObjectKey, Arc<T>>;
 
-/// Generates [`Object`] and [`Objects`] for the kinds that are stored typed. Adding a kind to the view takes one more
-/// line in the invocation.
+/// Generates [`Object`] and [`Objects`] for the kinds that are stored as typed structs. To add a kind to the view, add
+/// one line to the macro invocation.
 macro_rules! typed {
     ($($(#[$doc:meta])* $variant:ident($content:ty): $kind:ident $(named $name:ident)?, in $store:ident;)*) => {
         /// An object of any kind. Cheap to clone.
@@ -72,8 +72,8 @@ macro_rules! typed {
                         kind: kind.kind().to_owned(),
                     });
                 }
-                // `managedFields` is half the size of a small object, and no controller reads it. An update without it
-                // leaves the stored value unchanged, as in Kubernetes.
+                // Drop `managedFields`: it makes up half of a small object, and no controller reads it. This is safe
+                // because, as in Kubernetes, an update that omits `managedFields` leaves the stored field unchanged.
                 meta::metadata_mut(&mut value).remove("managedFields");
                 $(if kind == kinds::$kind $(&& meta::name(&value) == $name)? {
                     return Ok(Object::$variant(read(kind, value)?));
@@ -215,7 +215,7 @@ fn replicas(kind: &Kind, object: &Value) -> Option<i32> {
     i32::try_from(replicas).ok()
 }
 
-/// The scheduler profiles that a ConfigMap defines, or the defaults if it is invalid.
+/// The scheduler profiles that a ConfigMap defines, or the default profiles if the ConfigMap is invalid.
 #[derive(Clone, Debug)]
 pub struct SchedulerConfig {
     pub metadata: ObjectMeta,
@@ -229,7 +229,8 @@ pub struct EventSummary {
     pub last_seen: Option<Timestamp>,
 }
 
-/// A Secret without its confidential data, except for bootstrap tokens that sign `cluster-info`.
+/// A Secret without its confidential data. The only exception is a bootstrap token that signs `cluster-info`, whose ID
+/// and secret are kept.
 #[derive(Clone, Debug)]
 pub struct SecretSummary {
     pub metadata: ObjectMeta,

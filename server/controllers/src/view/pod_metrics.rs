@@ -48,7 +48,7 @@ pub(crate) struct PodMetrics {
 /// The scaling history of one HPA.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ScalingHistory {
-    /// Recommended replica counts, each with the time of its latest recommendation.
+    /// The recommended replica counts, each with the time at which that count was last recommended.
     recommendations: BTreeMap<i32, Timestamp>,
     /// Scaling events: the change in replicas, by time.
     scale_events: BTreeMap<Timestamp, i32>,

@@ -14,8 +14,8 @@ use super::index::{is_finished, node_of};
 use crate::key::ObjectKey;
 use crate::scheduler::whole_image_name;
 
-/// CPU request assumed for scoring when a container has none, as in kube-scheduler. Otherwise pods without requests
-/// could pile up on one node.
+/// The CPU request assumed for scoring when a container specifies no request, as in kube-scheduler. Without this
+/// default, pods without requests could all be placed on one node.
 const DEFAULT_CPU_MILLI: i64 = 100;
 const DEFAULT_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
 
@@ -111,7 +111,8 @@ pub type HostPort = (String, String, i32);
 pub struct PodDemand {
     /// The pod's effective requests, with `pods` set to 1.
     pub requests: Resources,
-    /// The CPU request with defaults for containers that have none. Used only for scoring.
+    /// The pod's CPU request, counting a default value for each container that specifies no request. Used only for
+    /// scoring.
     pub scored_cpu_milli: i64,
     pub scored_memory_bytes: i64,
     pub host_ports: Vec<HostPort>,
@@ -133,9 +134,10 @@ fn with_defaults(container: &Container, mut requests: Resources) -> Resources {
 }
 
 impl PodDemand {
-    /// Computes a pod's effective requests as Kubernetes does: the larger of the sum of its containers and the largest
-    /// init container plus the sidecars started before it, plus overhead. During an in-place resize, each container
-    /// counts with the larger of its desired and allocated requests.
+    /// Computes a pod's effective requests as Kubernetes does. The result is the pod overhead plus the larger of two
+    /// amounts: the sum over the pod's containers, and the peak during initialization (an init container plus the
+    /// sidecars started before it). During an in-place resize, each container counts with the larger of its desired and
+    /// allocated requests.
     pub fn of(pod: &Pod) -> PodDemand {
         let Some(spec) = pod.spec.as_ref() else {
             return PodDemand::default();
@@ -169,7 +171,7 @@ impl PodDemand {
                 }
             }
             total.raise_to(&largest);
-            // Pod-level requests replace the sum where they are set.
+            // If a pod-level request is set for a resource, it replaces the sum of the containers' requests.
             let list = resize::effective_pod_resources(pod, Side::Requests);
             let pod_level = Resources::parse(Some(&*list));
             if list.contains_key("cpu") {

@@ -128,7 +128,7 @@ fn new_pool_serves_only_pending_services() {
     assert!(world.has_event("IPAllocated", "Assigned 192.168.7.10 from address pool lan"));
     world.assert_fixpoint();
 
-    // After the pool is deleted, the port conflict applies again.
+    // After the pool is deleted, both Services use the node IPs, so their ports conflict again.
     let key = trireme_controllers::ObjectKey::new("default", "lan");
     world
         .delete(kinds::IP_ADDRESS_POOL, key, None, "Background")

@@ -45,7 +45,7 @@ impl Fixture {
         self.0.settle();
     }
 
-    /// Creates a ResourceSlice. The first letter of `name` is its pool and its node.
+    /// Creates a ResourceSlice. The first letter of `name` is used as the name of both the slice's pool and its node.
     fn slice(&mut self, name: &str, more: &str) {
         let node = &name[..1];
         let spec = json!({"driver": "x.io", "nodeName": node, "pool": {"name": node, "resourceSliceCount": 1}});

@@ -93,7 +93,8 @@ fn every_reason_has_its_amounts_labels_and_names() {
 
 #[test]
 fn explanation_matches_scheduler_plan() {
-    // A higher-priority pod takes capacity that currently looks free to the pods behind it.
+    // A higher-priority pod is scheduled first, and takes capacity that currently looks free to the pods behind it in
+    // the queue.
     let mut important = pod("important", requesting("2", "1Gi"));
     important["spec"]["priority"] = json!(10);
     let cluster = view(

@@ -1,5 +1,5 @@
-//! Tests of the controllers and the scheduler against a small model of the API server. They run to a fixpoint, with
-//! stale views, partially executed plans and restarts along the way.
+//! Tests of the controllers and the scheduler against a small model of the API server. The model runs the controllers
+//! until they make no more writes, and can subject them to stale views, partially executed plans and restarts.
 
 mod addresses;
 mod budgets;

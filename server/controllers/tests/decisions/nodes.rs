@@ -103,7 +103,8 @@ fn full_disruption_evicts_nothing() {
             ["node.kubernetes.io/unreachable:NoSchedule"]
         );
     }
-    // Once one node recovers, the others are known to be unreachable and are evicted.
+    // Once one node recovers, the control plane is evidently not partitioned, so the pods on the nodes that are still
+    // unreachable are evicted.
     world.alive.insert("n1".to_owned());
     world.advance(SignedDuration::from_secs(15));
     assert_eq!(pods_on(&world, "n2") + pods_on(&world, "n3"), 0);

@@ -115,7 +115,7 @@ fn preemption_resolves_anti_affinity() {
     let pods = [near(), vec![incoming]].concat();
     let plan = scheduler::plan(&view(two_nodes(), pods), 7);
     assert_eq!(preempted(&plan), expected);
-    // The result is the same if the existing pods have the anti-affinity.
+    // The result is the same if the anti-affinity is set on the existing pods instead of on the incoming pod.
     let with_anti_affinity = near().into_iter().map(|mut pod| {
         if pod["metadata"]["labels"]["app"] == "loud" {
             pod["spec"]["affinity"] = anti_affinity.clone();
@@ -158,7 +158,7 @@ fn freed_resources_are_reserved_for_nominated_pod() {
     ];
     let mut view: View = view(vec![node("a", json!({}))], pods);
     let plan = scheduler::plan(&view, 7);
-    // The terminating pod frees enough, so there are no new victims.
+    // The terminating pod will free enough resources, so no further pods are preempted.
     assert_eq!(preempted(&plan), (vec![], vec!["a".to_owned()]));
     let key = trireme_controllers::ObjectKey::new("default", "a1");
     view.update(kinds::POD, Change::Delete(key)).unwrap();

@@ -162,7 +162,7 @@ fn profile_adds_node_affinity_and_default_spread() {
       defaultConstraints: [{maxSkew: 1, topologyKey: zone, whenUnsatisfiable: DoNotSchedule}]
 ",
     );
-    // Zone `c` is eligible and stays empty, so no zone may have two pods.
+    // Zone `c` is eligible and stays empty, so a second pod in any other zone would exceed the maximum skew.
     let plan = scheduler::plan(&cluster, 1);
     assert_eq!(bindings(&plan), [("one".to_owned(), "b".to_owned())]);
     let message = plan.intents.iter().find_map(|it| {

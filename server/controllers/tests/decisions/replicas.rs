@@ -46,7 +46,8 @@ fn pods_are_adopted_and_released() {
     let stray = world.get(kinds::POD, "default", "stray").unwrap();
     assert_eq!(at(stray, "/metadata/ownerReferences/0/name"), "web");
     assert_eq!(at(stray, "/metadata/ownerReferences/0/controller"), true);
-    // Changing a pod's label releases it. The ReplicaSet creates a replacement and the pod keeps running.
+    // Changing a pod's label releases the pod from its ReplicaSet. The ReplicaSet creates a replacement, and the
+    // released pod keeps running.
     world.edit(kinds::POD, "stray", |it| {
         it["metadata"]["labels"]["app"] = json!("debug")
     });

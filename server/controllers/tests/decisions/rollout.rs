@@ -155,8 +155,8 @@ fn history_beyond_the_limit_is_deleted() {
     world.assert_fixpoint();
 }
 
-/// Raising `minReadySeconds` must not apply to the old pods, which would otherwise count as unavailable and be deleted
-/// first.
+/// Raising `minReadySeconds` must not affect the old pods. If it did, they would count as unavailable and be deleted
+/// before the new pods are available.
 #[test]
 fn old_pods_stay_until_new_ones_pass_min_ready_seconds() {
     let mut world = world(11);
@@ -240,7 +240,7 @@ fn scaling_during_rollout_is_proportional() {
         it["spec"]["replicas"] = json!(20)
     });
     world.settle();
-    // At most 23 pods, in the previous ratio of 8 to 5.
+    // The ReplicaSets are scaled to the maximum total of 23 pods, and keep their previous size ratio of 8 to 5.
     assert_eq!(sizes(&world), [9, 14]);
     world.pods_get_ready = true;
     world.settle();
@@ -320,7 +320,8 @@ proptest! {
         let unavailable = unavailable.min(replicas);
         for version in 0..versions {
             set_image(&mut world, &format!("web:v{version}"));
-            // The next version arrives while this one is still rolling out, sometimes with a leader change.
+            // The next template version is applied while the current version is still rolling out. In some runs, the
+            // leader also changes.
             let steps = world.random(200);
             for _ in 0..steps {
                 world.step();

@@ -16,7 +16,8 @@ fn files() -> Vec<PathBuf> {
     files
 }
 
-/// With `UPDATE=1` in the environment, the actual output is written back to the files for review in the diff.
+/// With `UPDATE=1` in the environment, the actual output is written back to the scenario files, so that the changes can
+/// be reviewed with `git diff`.
 #[test]
 fn controller_writes_match_scenarios() {
     for file in files() {

@@ -432,7 +432,7 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
         )
         .unwrap();
     assert!(failure_message(&cluster).contains("1 Insufficient cpu"));
-    // A pod update from before the binding does not undo the assumption.
+    // A pod update that predates the binding still shows the pod unbound, but does not undo the assumed binding.
     cluster
         .update(
             kinds::POD,

@@ -97,7 +97,7 @@ fn pvc_deleted_while_pod_is_pending_is_recreated() {
     world.assert_fixpoint();
 }
 
-/// As in Kubernetes, the partition is the number of pods to keep, regardless of the start ordinal.
+/// As in Kubernetes, the partition is the number of pods that keep the old template, regardless of the start ordinal.
 #[test]
 fn partition_is_relative_to_start_ordinal() {
     let mut world = world(2);

@@ -1,6 +1,6 @@
-//! Scheduler throughput on a large cluster. Each minimum rate is ten times kube-scheduler's own threshold for the same
-//! workload on 5,000 nodes, and the measured rate is printed. The tests measure this thread's CPU time, so other load
-//! on the machine does not affect them.
+//! Scheduler throughput on a large cluster. Each test prints the measured scheduling rate and requires a minimum rate,
+//! which is ten times the threshold in kube-scheduler's own benchmark of the same workload on 5,000 nodes. The tests
+//! measure this thread's CPU time, so other load on the machine does not affect them.
 
 use std::time::Duration;
 
@@ -70,8 +70,8 @@ fn cluster(pods: usize, spec: &Value) -> View {
     view
 }
 
-/// Returns this thread's CPU time, which the kernel updates at each tick (the first field of `schedstat`, in
-/// nanoseconds).
+/// Returns this thread's CPU time, from the first field of `schedstat` (in nanoseconds). The kernel updates the value
+/// at each scheduler tick.
 fn thread_cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     let nanos: u64 = text.split(' ').next().unwrap().parse().unwrap();

@@ -84,7 +84,7 @@ impl RotatingFile {
         let written = file.write_all(lines);
         match &written {
             Ok(()) => self.bytes += lines.len() as u64,
-            // Truncate the partial write, which would corrupt the next line.
+            // Remove the partially written data, which would otherwise corrupt the next line.
             Err(_) => {
                 let complete_bytes = self.bytes;
                 self.file()?.set_len(complete_bytes).ok();

@@ -14,7 +14,7 @@ const MAGIC: &str = "trireme backup ";
 const FORMAT: u32 = 1;
 const END: u32 = u32::MAX;
 const DIGEST_BYTES: u64 = 32;
-/// Limit on the length of a header line. Real ones are far shorter.
+/// Maximum length of a header line. Valid header lines are far shorter.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 /// zstd level. Objects are repetitive text, so higher levels gain little.
 const COMPRESSION_LEVEL: i32 = 3;
@@ -27,7 +27,8 @@ pub struct Header {
     /// Name of the server that wrote the backup.
     pub server: String,
     pub revision: u64,
-    /// Cluster version of the state. Releases that do not support it cannot read the backup.
+    /// The cluster version of the stored state. Releases that do not support this cluster version cannot read the
+    /// backup.
     pub level: u32,
     pub program: String,
     pub cluster_cidr: String,

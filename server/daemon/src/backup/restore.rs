@@ -58,7 +58,7 @@ pub fn restore(options: &Restore) -> Result<Header> {
     staging.push(".restoring");
     let staging = Path::new(&staging);
     if staging.exists() {
-        // Left over from an interrupted restore.
+        // Remove the staging directory that an interrupted restore left behind.
         std::fs::remove_dir_all(staging)?;
     }
     let result = write_data_directory(options, backup, key, staging).and_then(|()| {

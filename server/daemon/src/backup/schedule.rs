@@ -22,8 +22,8 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const TIME_BYTES: usize = "20260131T120000Z".len();
 /// Delay before retrying a failed backup.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
-/// Maximum number of file names tried for one backup. Names contain the time in seconds, and can collide with those of
-/// another cluster that has a server of the same name and shares the directory.
+/// Maximum number of file names tried for one backup. A file name consists of the server name and the time in seconds,
+/// so names can collide if another cluster writes to the same directory and has a server with the same name.
 const MAX_NAME_ATTEMPTS: i64 = 60;
 
 /// Settings for scheduled backups. Every server writes its own backups, so that a backup survives the loss of the other
@@ -38,8 +38,9 @@ pub struct Schedule {
     pub without_key: bool,
 }
 
-/// Returns the ID that marks a cluster's scheduled backups: a digest of its service account signing key. That key survives
-/// CA rotation and `trireme recover`. A restored cluster has a new one, so it keeps the backups of the original.
+/// Returns the ID that marks a cluster's scheduled backups: a digest of the cluster's service account signing key. That
+/// key does not change on CA rotation or `trireme recover`. A cluster restored from a backup has a new key and
+/// therefore a new ID, so it never prunes the backups of the original cluster.
 pub(crate) fn cluster_id(service_account_key_pem: &str) -> String {
     let digest = Sha256::new()
         .chain_update("trireme cluster ID\n")
@@ -110,7 +111,7 @@ struct Series {
 }
 
 impl Series {
-    /// Writes a backup and verifies it. Only then are older ones deleted.
+    /// Writes a backup and verifies it. Older backups are deleted only after the verification succeeds.
     fn add(
         &self,
         now: Timestamp,
@@ -133,8 +134,8 @@ impl Series {
         Ok(path)
     }
 
-    /// Returns an unused file name, reserved by creating the temporary file that `trireme_atomic_file::replace_with`
-    /// writes.
+    /// Returns an unused file name. The name is reserved by creating the temporary file to which
+    /// `trireme_atomic_file::replace_with` will write.
     fn reserve(&self, now: Timestamp) -> io::Result<PathBuf> {
         for seconds in 0..MAX_NAME_ATTEMPTS {
             let time = (now + SignedDuration::from_secs(seconds)).strftime(TIME_FORMAT);
@@ -172,7 +173,8 @@ impl Series {
         let Some(written) = written else {
             return Duration::ZERO;
         };
-        // If the clock was set back, the file is from the future. Wait at most one interval.
+        // If the clock was set back, the file's modification time is in the future. Treat the file's age as zero, so
+        // that the wait is at most one interval.
         let age = SystemTime::now()
             .duration_since(written)
             .unwrap_or(Duration::ZERO);

@@ -17,8 +17,8 @@ use crate::secrets::root::Root;
 const CHUNK_BYTES: usize = 64 << 10;
 /// Number of chunks buffered for the client.
 const BUFFERED_CHUNKS: usize = 8;
-/// Timeout for the client to accept a chunk. The state snapshot is held while the client reads, so a stalled client
-/// must not keep it.
+/// Timeout for the client to accept a chunk. The server holds a snapshot of the store while the client reads, and the
+/// timeout prevents a stalled client from keeping that snapshot open indefinitely.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub type BackupStream = ReceiverStream<Result<BackupPart, Status>>;

@@ -1,8 +1,9 @@
-//! Mesh CA rotation: replaces the generated root on request, or after two thirds of its lifetime.
+//! Mesh CA rotation: replaces the generated root certificate on request, or after two thirds of its lifetime.
 //!
-//! First both roots are trusted, then the new one signs, then the old one is dropped. The steps are one workload
-//! certificate lifetime apart, so any workload with a valid certificate has seen the previous step, even behind a
-//! partition. All state is in the Secret, so any leader can continue.
+//! Rotation has three steps: trust both roots, sign with the new root, and drop the old root. The delay between steps
+//! equals the lifetime of a workload certificate. A workload whose certificate is still valid has therefore seen the
+//! previous step, even if it is now cut off by a network partition. All state is in the Secret, so a new leader can
+//! continue a rotation.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use serde_json::{Value, json};
 use trireme_identity::{CertificateAuthority, Validity};
 use trireme_model::meta;
 
-/// Annotation on the Secret. Any value requests a rotation; during one, it is the time at which the next step is due.
+/// The annotation on the CA's Secret that controls rotation. Setting it to any value requests a rotation. During a
+/// rotation, its value is the time at which the next step is due.
 const ROTATE_ANNOTATION: &str = "mesh.trireme.io/rotate";
 const CERTIFICATE: &str = "ca-cert.pem";
 const KEY: &str = "ca-key.pem";

@@ -22,8 +22,8 @@ use trireme_state::{
 use super::root::Root;
 use super::{CURRENT_KEY, ENCRYPTION_CLUSTER_VERSION, KEY_RANGE, OLD_KEY_PREFIX};
 
-/// Maximum number of old keys. Each is needed for as long as history is retained; further rotations are rejected until
-/// one is deleted.
+/// Maximum number of old encryption keys. An old key is kept until the revisions that it encrypted are compacted. At
+/// this limit, rotation is rejected until an old key has been deleted.
 const MAX_OLD_KEYS: usize = 16;
 /// Page size for scanning Secrets.
 const PAGE_BYTES: usize = 1 << 20;
@@ -55,7 +55,7 @@ pub struct Keyring {
     cached: RwLock<BTreeMap<u32, Arc<EncryptionKey>>>,
 }
 
-/// Returns the associated data with which the encryption key `number` is encrypted.
+/// Returns the AEAD associated data that is used to encrypt the stored key with the given number.
 fn associated_data(number: u32) -> String {
     format!("{}{number}", KEY_RANGE[0])
 }

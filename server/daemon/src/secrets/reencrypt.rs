@@ -14,7 +14,7 @@ use super::Keyring;
 
 /// Interval between checks for a new key, which bounds the delay before re-encryption starts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay after a failure. Its cause, such as a corrupt Secret, may persist.
+/// Delay before retrying after a failure. The delay is long because the cause, such as a corrupt Secret, may persist.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Records that all Secrets have been encrypted by `key` since revision `since`.
@@ -25,8 +25,8 @@ struct CompletedPass {
 }
 
 impl Keyring {
-    /// Runs on every server until shutdown, but only acts on the leader. A new leader scans all Secrets again, which
-    /// finds any that its predecessor left.
+    /// Runs on every server until shutdown, but only does work while the server is the leader. A new leader scans all
+    /// Secrets again, to find any that the previous leader did not re-encrypt.
     pub async fn run_reencryption(
         self: Arc<Self>,
         replica: Arc<Replica>,
@@ -128,8 +128,8 @@ impl Keyring {
     }
 }
 
-/// Rewrites a value unchanged, which encrypts it with the current key. Returns false if it cannot be decrypted. A
-/// concurrent write takes precedence, and uses the current key too.
+/// Writes a Secret back unchanged, which encrypts it with the current key. Returns false if the Secret cannot be
+/// decrypted. If a client writes the Secret concurrently, the client's write wins; it also uses the current key.
 async fn reencrypt_one(replica: &Replica, key: &Bytes) -> Result<bool> {
     let found = replica.range(&RangeRequest {
         start: key.clone(),

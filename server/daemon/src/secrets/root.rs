@@ -1,10 +1,10 @@
 //! The root key, which encrypts a cluster's encryption keys. It is never stored with the data that it protects.
 //!
-//! Every server derives it from the peer CA's private key, so servers agree on it without coordination, including those
-//! upgraded from an older release.
+//! Every server derives the root key from the peer CA's private key. All servers, including servers upgraded from an
+//! older release, therefore agree on the root key without coordination.
 //!
-//! After a restore from a backup or a disaster recovery, the peer CA differs from the one that the key was derived
-//! from. The key is then kept in a file and sent to the servers that join.
+//! After a restore from a backup or a disaster recovery, the cluster has a new peer CA, so the original root key can no
+//! longer be derived. The root key is then kept in a file and sent to the servers that join.
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;

@@ -15,7 +15,8 @@ use trireme_state::{Command, EventKind, KeyValue, Operation, RangeRequest, Reply
 use super::Keyring;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Length of the marker chunks to search for: too long to occur by chance.
+/// Length of the pieces of a marker string that are searched for in files. The pieces are long enough not to occur by
+/// chance.
 const CHUNK_BYTES: usize = 12;
 
 pub(crate) async fn replica(folder: &Path) -> Arc<Replica> {
@@ -77,8 +78,8 @@ fn read(replica: &Replica, key: &Bytes) -> (String, Option<u32>) {
     (text, encryption_key_number(&stored.value))
 }
 
-/// Returns true if any file under `folder` contains a chunk of `text`. Searching for the whole text would not work,
-/// because compression breaks it wherever four of its bytes occur earlier in the block.
+/// Returns true if any file under `folder` contains a chunk of `text`. A search for the whole text could miss it,
+/// because compression replaces any four-byte sequence that occurred earlier in the block with a back-reference.
 fn files_contain(folder: &Path, text: &str) -> bool {
     std::fs::read_dir(folder).unwrap().any(|entry| {
         let path = entry.unwrap().path();

@@ -35,7 +35,8 @@ fn level(name: &str, nominal: u64, lendable_percent: u64, response: LimitRespons
     }
 }
 
-/// Returns a FlowSchema for the group that has the level's name, with one flow per user.
+/// Returns a FlowSchema that assigns requests to `level` if they come from the user group of the same name. Each user
+/// gets a separate flow.
 fn schema(level: &str) -> Schema {
     let every = || vec!["*".to_owned()];
     Schema {
@@ -238,7 +239,8 @@ fn flood_does_not_starve_other_flows() {
                 others += 1;
             }
             let waits = quiet_ticket.is_some_and(|number| !dispatcher.is_executing(Ticket(number)));
-            // With a single shared queue, the quiet client would wait behind 300 requests.
+            // If all flows shared a single queue, the client that sends one request at a time would wait behind 300
+            // requests.
             assert!(
                 !waits || others < 100,
                 "seed {seed}: {others} requests were served first"
@@ -266,7 +268,7 @@ fn lent_seats_are_reclaimed_first() {
     let Admission::Queued(late) = send(&mut dispatcher, "b", "v", 1, 2) else {
         panic!("expected the request to be queued, because all seats are taken");
     };
-    // Level `b` is below its nominal seats, so it goes before `a`, which has borrowed.
+    // Level `b` uses fewer than its nominal seats, so it is served before level `a`, which has borrowed seats.
     assert_eq!(dispatcher.finish(started[0], 3), [late]);
 }
 

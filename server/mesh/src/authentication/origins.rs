@@ -49,8 +49,8 @@ impl<'a> WorkloadPort<'a> {
         matching.collect()
     }
 
-    /// Returns the effective Policy: the oldest one that targets a Service on this port, or else the namespace's, or
-    /// else the MeshPolicy. Policies are not merged.
+    /// Returns the effective authentication Policy. In order of preference, this is the oldest Policy that targets a
+    /// Service on this port, the namespace-wide Policy, or the MeshPolicy. Policies are not merged.
     pub fn policy(self, view: &View) -> Option<&Policy> {
         let all = &view.authentication_policies;
         if all.is_empty() {
@@ -84,8 +84,8 @@ pub fn target_matches(target: &Target, service: &Service, port: &Port) -> bool {
     service.origin == service::Origin::Kubernetes && service.name == target.name && has_port
 }
 
-/// Returns pairs of request matchers and the indexes of the origins that they trigger. The first pair that matches a
-/// request lists all origins that apply to it.
+/// Returns pairs of request matchers and the indexes of the origins (JWT issuers) that those matchers trigger. The
+/// pairs are ordered so that the first pair that matches a request lists all origins that apply to the request.
 pub fn triggers(origins: &[Origin]) -> Vec<(Vec<HeaderMatcher>, Vec<usize>)> {
     let mut all: Vec<(Vec<HeaderMatcher>, Vec<usize>)> = vec![Default::default()];
     for (index, origin) in origins.iter().enumerate() {
@@ -146,8 +146,8 @@ fn exclude_query(regex: &str) -> String {
             ('$', false) => rewritten += r"(?:\?.*)?$",
             ('[', false) => {
                 in_class = true;
-                // In a negated character class, exclude `?` as the range `?-?`, so that a dash that follows it remains
-                // a literal.
+                // Add `?` to a negated character class. Write it as the range `?-?`, so that a leading dash in the
+                // original class remains a literal.
                 rewritten += chars.next_if_eq(&'^').map_or("[", |_| "[^?-?");
             }
             _ => {

@@ -1,5 +1,6 @@
-//! Istio 1.4 RBAC. If the ClusterRbacConfig enables it for a Service, only subjects bound to a ServiceRole for that
-//! Service have access. Each pair of role rule and subject becomes one AuthorizationPolicy rule.
+//! Istio 1.4 RBAC. If the ClusterRbacConfig enables RBAC for a Service, only subjects that are bound to a ServiceRole
+//! for that Service have access. Each combination of a ServiceRole rule and a subject becomes one AuthorizationPolicy
+//! rule.
 
 use trireme_model::istio::v1alpha1_security::{
     AccessRule, Enforcement, PrincipalBinding, RbacMode, RbacTarget, Subject, constrained_label,

@@ -362,7 +362,8 @@ impl PolicyBuilder<'_> {
                     Some(name) => self.add_http_only(principal_terms, values, |value| {
                         principal_from(Identifier::Header(header(name, value)))
                     })?,
-                    // Admission rejects unknown keys. If one still appears, it matches nothing.
+                    // Admission rejects conditions with unknown keys. If such a condition appears anyway, it matches
+                    // nothing.
                     None => principal_terms.push(never_match()),
                 }
             }

@@ -59,8 +59,8 @@ fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cl
             ..endpoint::ClusterLoadAssignment::default()
         });
     }
-    // Bind the source address even if the endpoint is the pod's own IP. Otherwise the connection would be intercepted
-    // again and loop forever.
+    // Bind to the inbound source address, which is exempt from interception, even if the endpoint is the pod's own IP.
+    // Otherwise the connection would be redirected to the sidecar again and loop forever.
     let endpoint = port.endpoint.as_ref();
     let is_local = |host: &str| {
         host.starts_with("unix://")

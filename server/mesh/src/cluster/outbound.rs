@@ -44,7 +44,7 @@ pub fn outbound(view: &View, scope: &Scope, client: Client<'_>) -> Vec<Resource>
     resources.collect()
 }
 
-/// Returns the port and subset of each cluster of a service, which also identify its EDS resources.
+/// Returns the port and subset of each of a service's clusters. The same pairs identify the service's EDS resources.
 pub fn targets<'a>(scope: &'a Scope, service: &'a Service) -> Vec<(&'a Port, Option<&'a Subset>)> {
     let subsets = scope
         .rule(&service.host)
@@ -122,7 +122,8 @@ fn build(
             let load = assignment::assignment(&name, &found, &view.mesh, &policy, client);
             builder.cluster.load_assignment = Some(load);
             builder.cluster.dns_lookup_family = scope.key.families.lookup() as i32;
-            // Deprecated in favour of the DNS cluster extension, which Envoy releases before 1.34 do not support.
+            // This field is deprecated in favour of the DNS cluster extension, but Envoy releases before 1.34 do not
+            // support that extension.
             #[allow(deprecated)]
             {
                 builder.cluster.respect_dns_ttl = true;
@@ -194,8 +195,9 @@ fn set_upstream_protocol(
         builder.use_http2();
     } else if use_client_protocol || port.protocol == Protocol::Auto {
         builder.use_downstream_protocol();
-        // A sidecar's client picks the protocol for the service, but a gateway's client picks it for the gateway:
-        // browsers use HTTP/2 whenever there is TLS. So a gateway preserves HTTP/2 only for gRPC.
+        // Behind a sidecar, the client chooses an HTTP version that the destination service supports. A gateway's
+        // client only chooses a version that the gateway supports: browsers, for example, use HTTP/2 whenever there is
+        // TLS. A gateway therefore preserves HTTP/2 upstream only for gRPC.
         if role == Role::Router && !use_client_protocol {
             metadata::set_true(&mut builder.cluster.metadata, metadata::GRPC_ONLY);
         }
@@ -217,8 +219,8 @@ fn passthrough(view: &View) -> pb::Cluster {
     builder.finish()
 }
 
-/// Returns true if clients in the same scope may get different clusters, because DNS clusters embed endpoints that are
-/// prioritized by the client's locality.
+/// Returns true if clients in the same scope may get different clusters. This happens with DNS clusters, which embed
+/// their endpoints, because the endpoints' priorities depend on the client's locality.
 pub fn depends_on_locality(view: &View, scope: &Scope) -> bool {
     let uses_dns = |service: &Service| {
         service.origin == Origin::ServiceEntry

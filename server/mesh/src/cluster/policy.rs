@@ -16,7 +16,8 @@ use pb::cluster::{DiscoveryType, LbConfig, LbPolicy};
 
 /// Istio's default minimum ring size for consistent hashing.
 const RING_SIZE: u64 = 1024;
-/// Retry budget defaults: a percentage of active requests, and a minimum retry concurrency.
+/// Defaults for the retry budget: the maximum concurrent retries as a percentage of active requests, and the number of
+/// concurrent retries that is always allowed.
 const RETRY_BUDGET_PERCENT: f64 = 20.0;
 const RETRY_BUDGET_MIN: u32 = 3;
 /// Defaults for warmup (slow start).
@@ -236,7 +237,8 @@ fn slow_start(warmup: &Warmup) -> pb::cluster::SlowStartConfig {
         slow_start_window: warmup.duration.and_then(duration),
         aggression: Some(core::RuntimeDouble {
             default_value: warmup.aggression.unwrap_or(WARMUP_AGGRESSION),
-            // Envoy requires a runtime key. This one is never overridden.
+            // Envoy requires a runtime key here. No runtime value is ever set for this key, so the default value always
+            // applies.
             runtime_key: "warmup.aggression".to_owned(),
         }),
         min_weight_percent: Some(kind::Percent {

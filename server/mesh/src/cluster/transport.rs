@@ -1,5 +1,5 @@
-//! Upstream TLS: applies a DestinationRule's TLS settings or, if there are none, auto mTLS for every endpoint that
-//! accepts it.
+//! Upstream TLS: applies a DestinationRule's TLS settings. Without such settings, auto mTLS applies: mTLS is used for
+//! every endpoint that accepts mTLS.
 
 use trireme_model::istio::{ClientTlsMode, ClientTlsSettings, ProxyProtocolVersion, TrafficPolicy};
 
@@ -31,7 +31,8 @@ pub fn apply(
     // A proxyless gRPC client has no certificate.
     let has_identity = view.issues_identities() && scope.key.role != Role::Grpc;
     let mtls_socket = |names: &[String]| {
-        // Prefer the DestinationRule's SNI, because a gateway selects its server by SNI.
+        // Prefer the SNI that the DestinationRule specifies, because a destination gateway uses the SNI to select one
+        // of its Gateway servers.
         let sni = match policy.tls.as_ref().filter(|it| !it.sni.is_empty()) {
             Some(settings) => settings.sni.clone(),
             None => format!("outbound_.{}_._.{}", port.number, service.host),
@@ -51,8 +52,8 @@ pub fn apply(
             socket = Some(mtls_socket(&settings.subject_alt_names));
         }
         Some(_) => {}
-        // Clients of a headless Service pick the address, so no endpoint labels are available. Use mTLS only if all
-        // endpoints accept it.
+        // A client of a headless Service connects directly to a pod address, so the proxy has no endpoint metadata with
+        // which to choose mTLS per endpoint. Use mTLS only if all endpoints accept mTLS.
         None if has_identity && service.is_headless() => {
             socket = mtls::all_accept_mtls(view, service, port).then(|| mtls_socket(&[]));
         }

@@ -13,7 +13,8 @@ const CONTROLLER: &str = "ingress";
 
 /// Returns a status patch for each Ingress whose addresses are out of date.
 pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
-    // If an Ingress is not served, remove the gateway's addresses but keep any that another controller wrote.
+    // If the gateway does not serve an Ingress, remove the gateway's addresses from its status, but keep any addresses
+    // that another controller wrote.
     let outdated = all(view).into_iter().filter(move |it| match it.not_served {
         None => current_addresses(it) != view.ingress_addresses,
         Some(_) => {

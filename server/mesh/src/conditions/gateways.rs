@@ -92,7 +92,8 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
         let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
         (created, key.name.clone(), key.namespace.clone())
     });
-    // Ports claimed so far: selector, port number, protocol, hosts and the claiming Gateway.
+    // The ports that Gateways have claimed so far. Each entry holds the workload selector, the port number, the
+    // protocol, the hosts and the claiming Gateway.
     let mut claims: Vec<(
         &BTreeMap<String, String>,
         u32,

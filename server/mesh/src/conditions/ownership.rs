@@ -1,5 +1,6 @@
-//! Reports each host ownership violation on both the offending object and the host's owner. Also reports Ingresses that
-//! the built-in gateway does not serve.
+//! Reports host ownership violations, in which an object uses a hostname that another namespace owns. Each violation is
+//! reported on both the offending object and the object that owns the host. Also reports Ingresses that the built-in
+//! gateway does not serve.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +14,8 @@ use crate::mesh::Mesh;
 use crate::ownership::{DenialReason, Source, Violation, violations};
 use crate::view::View;
 
-/// Maximum number of messages per object. Other namespaces can cause these messages, and must not be able to flood the
-/// object's status.
+/// Maximum number of messages per object. Objects in other namespaces can trigger these messages, so the limit prevents
+/// another namespace from flooding the object's status.
 const MAX_MESSAGES_PER_OBJECT: usize = 8;
 
 /// Returns the reason and message of each report, by object.
@@ -95,8 +96,8 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found
 }
 
-/// Returns the current Warning events for objects that have no status conditions. The caller tracks which ones it has
-/// already recorded.
+/// Returns the current Warning events for objects whose kind has no status conditions. The caller must track which
+/// events it has already recorded.
 pub fn warnings(mesh: &Mesh) -> Vec<EventRecord> {
     let mut all = reports(mesh.view());
     all.retain(|source, _| !has_conditions(source));

@@ -177,8 +177,8 @@ fn destination_of(
     }
 }
 
-/// Returns true if the destination is one of the VirtualService's own hosts. Each port then routes to itself, so no
-/// port needs to be specified.
+/// Returns true if the route's destination is one of the VirtualService's own hosts. In that case, a request keeps its
+/// original port, so the destination does not need to specify a port.
 fn routes_own_host(routing: &Routing, service: &crate::service::Service) -> bool {
     routing.for_mesh()
         && routing
@@ -187,7 +187,7 @@ fn routes_own_host(routing: &Routing, service: &crate::service::Service) -> bool
             .any(|it| host::matches(it, &service.host))
 }
 
-/// Reports routes that follow a catch-all route, and matches that duplicate an earlier one.
+/// Reports routes that follow a catch-all route, and match conditions that duplicate an earlier match condition.
 fn unreachable(routes: &[HttpRoute], found: &mut Findings<'_>) {
     let mut catch_all: Option<usize> = None;
     let mut seen: Vec<(usize, HttpMatchRequest)> = Vec::new();
@@ -244,8 +244,8 @@ fn is_catch_all(matched: &HttpMatchRequest) -> bool {
     path && rest == HttpMatchRequest::default()
 }
 
-/// Reports VirtualServices that share a host. For sidecars, the oldest takes precedence. On a gateway they are merged,
-/// and only the first catch-all route is reachable.
+/// Reports VirtualServices that share a host. For sidecars, the oldest VirtualService takes precedence. On a gateway,
+/// the VirtualServices are merged, and only the first catch-all route is reachable.
 fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
     let mut by_host: BTreeMap<(&str, &str), Vec<&Arc<Routing>>> = BTreeMap::new();
     for routing in mesh.routings().all() {
@@ -269,7 +269,8 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
                 (Visibility::Nowhere, _) | (_, Visibility::Nowhere) => false,
                 _ => true,
             };
-            // A VirtualService that applies only in its own namespace does not conflict with those of other namespaces.
+            // A VirtualService that applies only in its own namespace does not conflict with VirtualServices in other
+            // namespaces.
             let is_local =
                 |it: &Routing| ownership::prefers_own_route(mesh.view(), &it.key.namespace, host);
             let first = with_http[0];

@@ -1,5 +1,5 @@
-//! Converts findings into status updates for each object that has findings or previously had some. Produces nothing
-//! once all statuses are up to date.
+//! Converts analysis findings into status updates. An object gets an update if it has findings, or if its status still
+//! shows findings that have been resolved. No updates are produced once all statuses are up to date.
 
 use std::collections::BTreeSet;
 
@@ -89,7 +89,7 @@ pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
         };
         let mut status = due.status;
         if status.get("validationMessages").is_none() {
-            // A merge patch leaves omitted fields unchanged, so clear this one explicitly.
+            // A merge patch leaves omitted fields unchanged, so clear `validationMessages` explicitly.
             status["validationMessages"] = Value::Null;
         }
         let patch = json!({
@@ -207,7 +207,8 @@ fn status_update(
         .into_iter()
         .map(|it| json!({"type": {"name": it.reason, "code": it.code}, "level": "WARNING"}))
         .collect();
-    // These entries carry no message, so findings that differ only in their message are duplicates.
+    // `validationMessages` entries do not include the message text, so findings that differ only in their text produce
+    // duplicate entries.
     messages.dedup();
     after.validation_messages = messages;
     if after == before {

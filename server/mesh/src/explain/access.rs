@@ -72,7 +72,8 @@ impl<'a> AccessCheck<'a> {
         }
     }
 
-    /// Runs the checks at the gateway port that uses the route configuration `routes`. Returns the denial, if any.
+    /// Runs the authentication and authorization checks at the gateway port that uses the route configuration `routes`.
+    /// Returns the reason if the request is denied.
     pub fn at_gateway(&mut self, routes: &str, explanation: &mut Explanation) -> Option<String> {
         let mut all = gateway::servers(self.mesh.view(), self.host).into_iter();
         let ((bind, port), _) =
@@ -87,14 +88,15 @@ impl<'a> AccessCheck<'a> {
         )
     }
 
-    /// Runs the checks at a sidecar's inbound listener. Returns the denial, if any.
+    /// Runs the authentication and authorization checks at a sidecar's inbound listener. Returns the reason if the
+    /// request is denied.
     pub fn at_sidecar(&mut self, explanation: &mut Explanation) -> Option<String> {
         let chains = self.chains(listener::VIRTUAL_INBOUND);
         let chain_for_port = |port: Option<u32>| {
             let on_port = chains
                 .iter()
                 .filter(|it| it.matches.destination_port.map(u32::from) == port);
-            // A sidecar treats TLS that the application originates as opaque TCP.
+            // If the client application itself uses TLS, the sidecar treats the connection as opaque TCP.
             on_port.min_by_key(|it| matches!(it.filter, Filter::Http(_)) == self.request.head.https)
         };
         let chain = chain_for_port(Some(self.port)).or_else(|| chain_for_port(None))?;

@@ -87,8 +87,8 @@ pub fn find(
     select_chain(&listener, request, explanation)
 }
 
-/// Explains a request from a client without a proxy. Its node forwards it to an endpoint, and mesh routing rules do not
-/// apply.
+/// Explains a request from a client that has no proxy. The client's node forwards the request to an endpoint, and mesh
+/// routing rules do not apply.
 pub fn without_proxy(
     mesh: &Mesh,
     scope: &Scope,

@@ -17,11 +17,11 @@ use crate::mtls::{self, Mode};
 use crate::view::{Pod, selects};
 use crate::workload::Workload;
 
-/// Maximum number of distinct pod groups to check per service. Each one requires generating its listeners, and there
-/// are rarely more than three.
+/// Maximum number of distinct pod groups to check per service. Checking a group requires generating its listeners. A
+/// service rarely has more than three groups.
 const MAX_POD_GROUPS: usize = 16;
 
-/// Whether the client originates mTLS, with the name of the object that configures this.
+/// Whether the client originates mTLS. The string in a variant names the object that configures the setting.
 #[derive(Clone, Copy)]
 pub enum ClientMtls<'a> {
     Auto,
@@ -38,8 +38,8 @@ pub fn rewritten(request: &Request, matched: &MatchedRoute) -> Request {
     upstream_request
 }
 
-/// Returns the denial at a cluster's endpoints, if any. If the cluster has no endpoints, adds the cause to the
-/// explanation.
+/// Checks the request at a cluster's endpoints, and returns the reason if it is denied. If the cluster has no
+/// endpoints, adds to the explanation why there are none.
 pub fn at_cluster(
     mesh: &Mesh,
     client: &Workload,
@@ -102,7 +102,7 @@ pub fn at_cluster(
     at_endpoints(mesh, client, request, &found, client_mtls, explanation)
 }
 
-/// Returns the first denial by any pod among the endpoints.
+/// Checks the request at the pods behind the endpoints. Returns the reason for the first denial, if any.
 pub fn at_endpoints(
     mesh: &Mesh,
     client: &Workload,

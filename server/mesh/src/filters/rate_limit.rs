@@ -258,7 +258,7 @@ fn header(fields: &Fields) -> Option<core::HeaderValueOption> {
         "OVERWRITE_IF_EXISTS_OR_ADD" => HeaderAppendAction::OverwriteIfExistsOrAdd,
         "ADD_IF_ABSENT" => HeaderAppendAction::AddIfAbsent,
         "OVERWRITE_IF_EXISTS" => HeaderAppendAction::OverwriteIfExists,
-        // `append: false` is the deprecated equivalent.
+        // `append: false` is the deprecated way to specify `OVERWRITE_IF_EXISTS_OR_ADD`.
         _ if bool_field(fields, "append") == Some(false) => {
             HeaderAppendAction::OverwriteIfExistsOrAdd
         }

@@ -1,9 +1,10 @@
 //! Kubernetes Gateway API: determines which Gateways this controller manages, which proxies serve them, and which
 //! listeners are valid.
 //!
-//! A Gateway is exposed through a Service and served by the proxies behind that Service. It is the Service given as a
-//! `Hostname` in the Gateway's addresses or, for class `trireme`, the ingress gateway's Service. Otherwise a Service is
-//! created for the Gateway. Configuration and status are derived from the same validation, so they always agree.
+//! A Gateway is exposed through a Service and served by the proxies behind that Service. If the Gateway's addresses
+//! include a `Hostname`, that hostname names the Service. Otherwise, a Gateway of class `trireme` uses the ingress
+//! gateway's Service, and any other Gateway gets a Service of its own. Proxy configuration and status are derived from
+//! the same validation, so they always agree.
 
 mod attachment;
 mod deployment;
@@ -192,8 +193,8 @@ impl<'a> ManagedGateway<'a> {
         }
     }
 
-    /// Returns the conflict if another listener of the Gateway is indistinguishable from this one. Neither listener is
-    /// then served.
+    /// Returns a conflict error if another listener of the Gateway cannot be distinguished from this listener. In that
+    /// case, neither listener is served.
     fn conflict(&self, listener: &Listener) -> Option<ConditionError> {
         let same_port = self.object.spec.listeners.iter();
         let mut same_port = same_port.filter(|it| {
@@ -340,7 +341,8 @@ pub fn servers(view: &View, workload: &Workload) -> Vec<Server> {
                     source: Source::of(kinds::KUBERNETES_GATEWAY, &gateway.object.metadata),
                     bind: ANY_ADDRESS.to_owned(),
                     port,
-                    // The colon ensures that no VirtualService can reference this gateway name.
+                    // Include a colon in the gateway name, so that no VirtualService can reference this Gateway API
+                    // listener.
                     gateway: format!("{GROUP}:{key}"),
                     reference: Some(reference("Gateway", &key)),
                     hosts: vec![("*".to_owned(), hostname(listener).to_owned())],

@@ -23,7 +23,8 @@ use crate::workload::{Role, Workload};
 
 pub use hosts::{Host, hosts};
 
-/// The pseudo Gateway name of Ingress servers. It cannot collide with a real Gateway's name, which contains a slash.
+/// The placeholder Gateway name used for Ingress servers. It cannot collide with a real Gateway, because real Gateways
+/// are named `namespace/name`.
 pub const NAME: &str = "ingress";
 pub const HTTP_PORT: u32 = 80;
 pub const HTTPS_PORT: u32 = 443;
@@ -38,8 +39,8 @@ pub struct Ingress<'a> {
     annotations: Annotations<'a>,
     /// Set if the gateway does not serve this Ingress.
     pub not_served: Option<NotServedReason<'a>>,
-    /// True if the Ingress has unsupported access-control annotations. Its paths then return 403, so that no broader
-    /// rule exposes them.
+    /// True if the Ingress has unsupported access-control annotations. The gateway then returns 403 for the Ingress's
+    /// paths, so that a broader rule cannot expose those paths without access control.
     is_blocked: bool,
 }
 
@@ -115,8 +116,8 @@ impl Ingress<'_> {
     }
 }
 
-/// Returns all Ingresses that no other controller is responsible for, oldest first: those with one of the gateway's
-/// classes, no class, or a class that does not exist.
+/// Returns all Ingresses that no other controller is responsible for, oldest first. These are the Ingresses that have
+/// one of the gateway's classes, no class, or a class that does not exist.
 pub fn all(view: &View) -> Vec<Ingress<'_>> {
     let mut all = Vec::new();
     for (key, object) in &view.ingresses {
@@ -197,7 +198,8 @@ pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     found
 }
 
-/// Adds the Ingress servers to those of Gateways. Hostnames that a Gateway already serves stay with the Gateway.
+/// Adds the servers for Ingresses to `servers`, which holds the servers that Gateways define. A hostname that a Gateway
+/// already serves stays with that Gateway.
 pub fn add_servers(
     view: &View,
     workload: &Workload,

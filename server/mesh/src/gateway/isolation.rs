@@ -1,6 +1,6 @@
-//! Host isolation on gateways: keeps traffic for an owned host from reaching another namespace's wildcard. A host has
-//! routes only on the ports that its owner uses, so on other ports a broader virtual host or filter chain would
-//! otherwise match it.
+//! Host isolation on gateways: prevents traffic for a host that one namespace owns from reaching another namespace's
+//! wildcard. A host has routes only on the ports that its owner uses. Without isolation, a wildcard virtual host or
+//! filter chain would capture the host's traffic on all other ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,8 +34,8 @@ fn specificity(chain: &Chain, name: &str) -> Option<usize> {
         .max()
 }
 
-/// Returns a listener's filter chains: the first candidate for each distinct match, plus one chain for each owned host
-/// that another namespace's wildcard would otherwise capture.
+/// Returns a listener's filter chains. If several candidates have the same match criteria, only the first is kept. An
+/// extra chain is added for each owned host that another namespace's wildcard would otherwise capture.
 pub fn chains(
     view: &View,
     owners: &GatewayOwners,
@@ -96,8 +96,9 @@ pub fn chains(
     chains
 }
 
-/// Returns the owned hosts that need an empty virtual host, which keeps their requests from matching another
-/// namespace's wildcard. `receivers` maps each virtual host to the namespaces that have routes in it.
+/// Returns the owned hosts that need an empty virtual host. The empty virtual host prevents requests for such a host
+/// from matching another namespace's wildcard. `receivers` maps each existing virtual host to the namespaces that have
+/// routes in it.
 pub fn hosts_to_isolate<'a>(
     view: &'a View,
     owners: &'a GatewayOwners,

@@ -28,8 +28,8 @@ pub fn route_names(
         .collect()
 }
 
-/// Builds the route configuration for all servers that share its name. VirtualServices for the same host are merged
-/// oldest first, with catch-all routes moved to the end.
+/// Builds the route configuration `name` from all Gateway servers that use it. VirtualServices for the same host are
+/// merged oldest first, with catch-all routes moved to the end.
 pub fn routes(
     view: &View,
     index: &RoutingIndex,
@@ -127,8 +127,8 @@ pub fn routes(
                 .extend(namespaces);
             let is_new = !hosts.contains_key(&host);
             let vhost = hosts.entry(host.clone());
-            // The deep subdomain routes are needed only if no VirtualService has created this virtual host, because a
-            // VirtualService wildcard matches subdomains at any depth.
+            // The deep subdomain routes limit an Ingress wildcard to one label. Add them only if no VirtualService has
+            // already created this virtual host, because a VirtualService wildcard matches subdomains at any depth.
             let vhost = vhost.or_insert_with(|| pb::VirtualHost {
                 routes: subdomain_routes,
                 metadata: routes.first().and_then(|it| it.metadata.clone()),

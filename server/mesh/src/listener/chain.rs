@@ -30,7 +30,8 @@ impl Chain {
             && self.tls.is_none()
     }
 
-    /// Returns true if both chains have the same match criteria, which Envoy rejects.
+    /// Returns true if the two chains have the same match criteria. Envoy rejects a listener that contains two such
+    /// chains.
     pub fn conflicts(&self, other: &Chain) -> bool {
         let sorted = |names: &[String]| {
             let mut names = names.to_vec();
@@ -81,7 +82,7 @@ impl Chain {
     }
 }
 
-/// Returns the TLS and HTTP inspectors that are needed to select among the chains.
+/// Returns the listener filters (TLS inspector and HTTP inspector) that are needed to select among the filter chains.
 pub fn listener_filters(chains: &[Chain]) -> Vec<pb::ListenerFilter> {
     let mut filters = Vec::new();
     let matches_on_tls = |it: &Chain| !it.server_names.is_empty() || it.tls.is_some();

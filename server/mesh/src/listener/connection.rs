@@ -158,8 +158,9 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
                 ..core::HttpProtocolOptions::default()
             }
         }),
-        // A plaintext request may be forwarded over TLS that a DestinationRule originates. HTTP/2 servers reject or
-        // redirect a request with scheme `http` over TLS, so the scheme must match the upstream.
+        // A DestinationRule may originate TLS for a request that arrived in plaintext. HTTP/2 servers reject or
+        // redirect a request that arrives over TLS with the scheme `http`, so set the scheme to match the upstream
+        // connection.
         scheme_header_transformation: Some(core::SchemeHeaderTransformation {
             match_upstream: true,
             transformation: None,

@@ -18,7 +18,7 @@ use crate::service::ANY_ADDRESS;
 use crate::view::View;
 use crate::workload::Workload;
 
-/// Stands for all ports that no Service or Sidecar declares.
+/// A placeholder that represents all ports that no Service or Sidecar declares.
 const UNDECLARED_PORT: TcpPort = TcpPort {
     port: 0,
     detects_http: true,
@@ -102,8 +102,8 @@ struct PortFilters {
 }
 
 impl PortFilters {
-    /// Returns the port's filter chains for an mTLS mode. TLS other than mesh mTLS belongs to the application and is
-    /// passed through.
+    /// Returns the port's filter chains for an mTLS mode. A TLS connection that is not mesh mTLS is passed through, for
+    /// the application to terminate.
     fn chains(self, view: &View, mode: Mode) -> Vec<Chain> {
         let chain = |filters: &[pb::Filter]| Chain {
             name: self.name.clone(),
@@ -188,7 +188,7 @@ fn bound_listener(view: &View, workload: &Workload, port: &InboundPort) -> pb::L
     let bind = port.bind.as_deref().unwrap_or(ANY_ADDRESS);
     let mut chains = port_chains(view, workload, port);
     for chain in &mut chains {
-        // The listener serves only this port, so the match is redundant.
+        // This listener serves only one port, so its filter chains do not need to match on the destination port.
         chain.destination_port = None;
     }
     let mut listener = base(

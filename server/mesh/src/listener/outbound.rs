@@ -39,8 +39,8 @@ struct ListenerEntry {
     bound: bool,
     protocol: ListenerProtocol,
     chains: Vec<Chain>,
-    /// True if the listener was defined by an earlier Sidecar egress listener, so that later egress listeners cannot
-    /// add filter chains to it.
+    /// True if a Sidecar egress listener that was processed earlier defined this listener. Later egress listeners
+    /// cannot add filter chains to a locked listener.
     locked: bool,
 }
 
@@ -179,8 +179,8 @@ fn add_service_ports(
             let each = found
                 .iter()
                 .filter(|it| it.address.parse::<IpAddr>().is_ok())
-                // A pod's IP is assigned by the cluster, but a WorkloadEntry can claim any address, so check its
-                // ownership.
+                // The cluster assigns pod IPs, so they can be trusted. A WorkloadEntry can claim any address, so check
+                // that its namespace may capture traffic to that address.
                 .filter(|it| {
                     !it.node.is_empty()
                         || ownership::may_capture(
@@ -240,7 +240,7 @@ fn add(
         (Some(bind), _) => bind,
         (None, Treatment::Http) => ANY_ADDRESS.to_owned(),
         (None, _) => match service_port.service.address() {
-            // A CIDR is matched by the filter chain on a wildcard listener.
+            // A listener cannot bind to a CIDR. Use the wildcard listener, and match the CIDR in the filter chain.
             cidr if cidr.contains('/') => {
                 service_port
                     .destinations
@@ -295,7 +295,8 @@ fn add(
             true => format!("{}:{}", service_port.service.host, service_port.number),
             false => service_port.number.to_string(),
         };
-        // A shared address can receive any protocol, so treat only detected HTTP as HTTP.
+        // A listener address that several services share can receive any protocol, so use the HTTP filter chain only
+        // for connections that are detected as HTTP.
         let sniffs = treatment == Treatment::Auto || bind == ANY_ADDRESS || existing.is_some();
         if sniffs {
             protocol = ListenerProtocol::Either;
@@ -374,7 +375,8 @@ fn build(view: &View, scope: &Scope, entry: ListenerEntry) -> pb::Listener {
         unbound(&mut listener);
     }
     listener.listener_filters = listener_filters(&entry.chains);
-    // Use no detection timeout on a port that is declared as HTTP, so that slow clients keep their HTTP routes.
+    // Disable the protocol detection timeout on a port that is declared as HTTP, so that HTTP routes also apply to
+    // clients that are slow to send their request.
     let detects = entry.chains.iter().any(|it| !it.plain_http);
     let sniffs = entry.chains.iter().any(|it| it.plain_http);
     listener.listener_filters_timeout = match sniffs && detects {

@@ -80,8 +80,8 @@ fn sni_chains(
                     continue;
                 }
                 let mut server_names = matched.sni_hosts.clone();
-                // Ownership matters only on the wildcard address. On the service's own address, an SNI match cannot
-                // capture another service's connections.
+                // Check host ownership only for a listener on the wildcard address. On a listener for the service's own
+                // address, an SNI match cannot capture another service's connections.
                 if bind == ANY_ADDRESS {
                     let (namespace, client) = (&routing.key.namespace, &workload.namespace);
                     server_names

@@ -16,7 +16,8 @@ use crate::service::ANY_ADDRESS;
 use crate::view::View;
 use crate::workload::Workload;
 
-/// The owners of one gateway's hostnames and ports. The default value has no owners and permits everything.
+/// The namespaces that own the hostnames and ports of one gateway. The default value has no owners and permits
+/// everything.
 #[derive(Debug, Default)]
 pub struct GatewayOwners {
     is_active: bool,
@@ -30,8 +31,9 @@ pub struct GatewayOwners {
 struct PortUse {
     source: Source,
     port: u32,
-    /// The kind of traffic with which the port can be shared. `None` if the server needs it exclusively: it has no
-    /// hostnames to distinguish connections, or it binds a specific address, which takes precedence over the wildcard.
+    /// The kind of traffic that other servers must carry in order to share the port. `None` if this server needs the
+    /// port exclusively. That is the case if the server cannot distinguish connections by hostname, or if it binds a
+    /// specific address, which takes precedence over the wildcard address.
     shares_with: Option<Traffic>,
     rank: Rank,
 }
@@ -195,8 +197,9 @@ impl<'a> Collector<'a> {
         found
     }
 
-    /// Returns the claims of the VirtualServices that one host entry of a server admits. Claims from TLS and TCP routes
-    /// do not depend on the entry, so `admitted` tracks the VirtualServices that an earlier entry has already handled.
+    /// Returns the claims of the VirtualServices that match one entry in a server's `hosts` list. The claims of TLS and
+    /// TCP routes are the same for every entry, so `admitted` tracks the VirtualServices that have already been handled
+    /// for an earlier entry.
     fn istio_routes(
         &self,
         server: &Server,
@@ -261,7 +264,8 @@ impl GatewayOwners {
             ..
         } = collector;
         let privileged = vec![view.mesh.root_namespace.clone(), workload.namespace.clone()];
-        // On ports 80 and 443, hostname-based routing takes precedence regardless of which claim came first.
+        // On ports 80 and 443, a server that routes by hostname takes precedence, regardless of which claim came first.
+        // Only servers from privileged namespaces rank higher.
         ports.sort_by_cached_key(|it| {
             let is_standard_port = match it.shares_with {
                 Some(Traffic::Http) => http.contains(&it.port),
@@ -277,7 +281,7 @@ impl GatewayOwners {
             )
         });
         let mut displaced = BTreeMap::new();
-        // For each port, the first use by each namespace and kind of traffic.
+        // For each port, the first accepted use by each combination of namespace and kind of traffic.
         let mut accepted: BTreeMap<u32, BTreeMap<(&str, Option<Traffic>), &PortUse>> =
             BTreeMap::new();
         for new in &ports {
@@ -298,7 +302,8 @@ impl GatewayOwners {
                 ),
             }
         }
-        // Drop the catch-all claims of displaced servers, so that they do not block the namespaces that hold the port.
+        // Drop the catch-all claims of servers that lost a port conflict, so that those claims do not block the
+        // namespaces that hold the port.
         let displaced_names: BTreeSet<(&str, String)> = displaced
             .keys()
             .map(|(source, port)| (source.key.namespace.as_str(), name("*", *port)))
@@ -359,8 +364,8 @@ impl GatewayOwners {
         (!server.hosts.is_empty()).then_some(server)
     }
 
-    /// Returns the hosts and wildcards that have an owner. A broader wildcard of another namespace must not receive
-    /// their traffic.
+    /// Returns the hosts and wildcards that have an owner. Traffic for these hosts must not reach a broader wildcard of
+    /// another namespace.
     pub fn owned_hosts<'a>(&'a self, view: &'a View) -> BTreeSet<&'a str> {
         let assigned = view.ownership.assigned.keys().filter(|_| self.is_active);
         let all = self.owners.names().chain(assigned);
@@ -369,7 +374,7 @@ impl GatewayOwners {
             .collect()
     }
 
-    /// Returns the claims that are permitted for their namespaces.
+    /// Returns the claims that do not violate host ownership.
     pub(super) fn permitted_claims<'a>(
         &'a self,
         view: &'a View,

@@ -16,8 +16,8 @@ use crate::service::{ANY_ADDRESS, Origin, Service, Visibility};
 use crate::view::{View, address_range};
 use crate::workload::Role;
 
-/// Maximum number of Services that get a report about one wildcard that covers them. `*` covers every Service in the
-/// cluster.
+/// Maximum number of Services on which the violation by a single wildcard host is reported. The limit is needed because
+/// the wildcard `*` covers every Service in the cluster.
 const MAX_REPORTED_PER_WILDCARD: usize = 16;
 
 #[derive(Debug)]
@@ -237,9 +237,9 @@ pub fn may_route(view: &View, namespace: &str, client: &str, host: &str) -> bool
     !is_clients_entry && check(view, namespace, &host.to_ascii_lowercase()).is_ok()
 }
 
-/// Returns true if the client namespace's own VirtualService for `host` takes precedence over those of other
-/// namespaces. This is the case if that namespace does not own the host: its VirtualService then affects only its own
-/// clients, so it wins regardless of age.
+/// Returns true if the client namespace's own VirtualService for `host` takes precedence over VirtualServices in other
+/// namespaces. This is the case if the client namespace does not own the host. Its VirtualService then affects only
+/// clients in that namespace, so the VirtualService can safely win regardless of its age.
 pub fn prefers_own_route(view: &View, client: &str, host: &str) -> bool {
     view.ownership.is_enforced && check(view, client, host).is_err()
 }
@@ -254,7 +254,8 @@ pub fn may_capture(view: &View, namespace: &str, client: &str, address: &str) ->
             .is_ok()
 }
 
-/// Returns true if a service that is exported to namespace `client` may be visible to a proxy there.
+/// Returns true if host ownership allows a proxy in namespace `client` to see a service that is exported to that
+/// namespace.
 pub fn is_visible(view: &View, service: &Service, client: &str, role: Role) -> bool {
     if !view.ownership.is_enforced
         || service.origin == Origin::Kubernetes

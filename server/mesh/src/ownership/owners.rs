@@ -12,17 +12,18 @@ pub struct Claim {
     pub source: Source,
     /// A host, a wildcard, or `*:PORT` for all requests to a port that match no other name.
     pub name: String,
-    /// Sort key. The first rank is when the claim took effect. The second is when the object itself claimed the name,
-    /// which is earlier if the object predates its Gateway.
+    /// The sort key of the claim. The first rank is the time at which the claim took effect. The second rank is the
+    /// time at which the object itself claimed the name, which is earlier if the object was created before its Gateway.
     pub order: (Rank, Rank),
-    /// True for a route, which receives the traffic. False for a Gateway server, which only accepts it.
+    /// True if the claim comes from a route, which determines where the traffic goes. False if it comes from a Gateway
+    /// server, which only accepts the traffic.
     pub is_route: bool,
     /// True if a wildcard claim also reserves the names below it.
     pub reserves_subdomains: bool,
     /// The namespace of the Gateway that a route is attached to.
     pub gateway_namespace: Option<String>,
-    /// True if that Gateway explicitly offers this name to the route's namespace. The claim is then attributed to the
-    /// Gateway's namespace.
+    /// True if the route's Gateway explicitly offers this name to the route's namespace. The claim is then attributed
+    /// to the Gateway's namespace.
     pub is_invited: bool,
     /// Other namespaces that may use the name.
     pub shares: Vec<String>,
@@ -144,7 +145,8 @@ impl Owners {
         self.by_name.keys()
     }
 
-    /// Checks whether the first claim on a name permits a namespace to use it. Any namespace may use an unclaimed name.
+    /// Checks whether a namespace may use a name, based on the earliest claim on that name. Any namespace may use an
+    /// unclaimed name.
     pub fn check(&self, namespace: &str, name: &str) -> Result<(), DenialReason> {
         match self.owner(name) {
             Some(it) if it.namespace != namespace && !includes(&it.shared_with, namespace) => {

@@ -286,8 +286,8 @@ fn mirrors(http: &HttpRoute, context: &Context<'_>) -> Vec<pb::route_action::Req
     policies
 }
 
-/// Returns a destination's cluster name. The port is the destination's, or else the service's only port, or else the
-/// listener's.
+/// Returns a destination's cluster name. The name uses the destination's port if it is specified, otherwise the
+/// service's port if the service has exactly one, and otherwise the listener's port.
 pub fn destination_cluster(destination: &Destination, context: &Context<'_>) -> String {
     let service = service_of(destination, context);
     let port = destination_port(destination, service, context.port);
@@ -324,8 +324,8 @@ fn hash_of(destination: &Destination, context: &Context<'_>) -> Option<Consisten
     rule.policy(port, subset).load_balancer?.consistent_hash
 }
 
-/// Caps the `grpc-timeout` header at the route timeout. Uses the deprecated field because Envoy's newer one is not
-/// applied to retries.
+/// Caps the `grpc-timeout` header at the route timeout. Uses the deprecated `max_grpc_timeout` field, because Envoy
+/// does not apply its replacement to retries.
 #[allow(deprecated)]
 pub fn bound_grpc_timeout(action: &mut pb::RouteAction) {
     action.max_grpc_timeout = action.timeout;

@@ -31,8 +31,8 @@ pub fn is_catch_all(matched: &pb::RouteMatch) -> bool {
         && matched.dynamic_metadata.is_empty()
 }
 
-/// Returns true if the match applies to one of these gateways or, if it lists no gateways, to a client with this
-/// namespace and labels.
+/// Returns true if the match applies to this client. If the match lists gateways, it must list one of `gateways`.
+/// Otherwise, its source conditions must match `namespace` and `labels`.
 pub fn source_matches(
     matched: &HttpMatchRequest,
     labels: &BTreeMap<String, String>,

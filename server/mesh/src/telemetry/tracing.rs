@@ -82,7 +82,8 @@ fn exporter(
     service_ref: &ProviderService<'_>,
     workload: &Workload,
 ) -> trace::tracing::Http {
-    // Derive the name from labels only, because workloads with the same labels share their listeners.
+    // Derive the service name for spans only from the labels, and not from the pod, because workloads with the same
+    // labels share their listeners.
     let (service, _) = canonical(&workload.labels, "istio-proxy");
     let timeout = Duration::from_secs(EXPORT_TIMEOUT_SECONDS);
     let http_service = collector.http.as_ref().map(|http| {

@@ -32,13 +32,15 @@ pub const PLUG_IN_CA_SECRET: &str = "cacerts";
 pub(super) const CA_SECRETS: [&str; 2] = [PLUG_IN_CA_SECRET, SELF_SIGNED_CA_SECRET];
 
 impl View {
-    /// Returns the CA that currently signs. A CA added alongside another one signs only after it is marked as in use.
+    /// Returns the CA that currently signs workload certificates. If a second CA is added, it starts signing only after
+    /// it is marked as in use.
     pub fn signing_ca(&self) -> Option<&SigningCa> {
         let all = CA_SECRETS.iter().filter_map(|name| self.cas.get(*name));
         all.min_by_key(|it| !it.in_use)
     }
 
-    /// Returns the roots of all CAs. During rotation, the new CA is therefore trusted before it starts signing.
+    /// Returns the root certificates of all CAs. During a rotation, the bundle includes the new CA, so workloads trust
+    /// the new CA before it starts signing.
     pub fn trust_bundle(&self) -> Vec<u8> {
         let mut all = Vec::new();
         for ca in self.cas.values() {
@@ -50,8 +52,9 @@ impl View {
 
     /// Returns true if workloads are issued certificates and can authenticate each other.
     pub fn issues_identities(&self) -> bool {
-        // If only the plug-in CA exists, it is in use even without the annotation: the built-in CA is deleted only
-        // after the plug-in CA is in use, but a rewritten `cacerts` Secret briefly lacks the annotation.
+        // If only the plug-in CA exists, treat it as in use even without the in-use annotation. The built-in CA is
+        // deleted only after the plug-in CA is in use, so the annotation can only be missing briefly, after the
+        // `cacerts` Secret has been rewritten.
         let is_replaced = self.cas.keys().eq([PLUG_IN_CA_SECRET]);
         is_replaced || self.cas.values().any(|it| it.in_use)
     }
@@ -88,7 +91,8 @@ impl View {
             ) {
                 (true, _) => Types::NONE,
                 (false, true) => Types::SECRETS,
-                // Whether a CA exists and is in use determines if mTLS is enabled, which affects every resource type.
+                // mTLS is enabled only while a CA exists and is in use. Enabling or disabling mTLS affects every
+                // resource type.
                 (false, false) => Types::ALL,
             },
             conditions: state_before != state_after,

@@ -119,8 +119,8 @@ impl GatewayApi {
 }
 
 impl View {
-    /// Applies a Namespace change. Listeners select routes by namespace labels, and policies refer to namespaces by
-    /// name.
+    /// Applies a Namespace change. Namespaces matter because Gateway listeners select routes by namespace labels, and
+    /// policies refer to namespaces by name.
     pub(super) fn update_namespace(
         &mut self,
         name: &str,

@@ -27,7 +27,7 @@ pub fn address_range(text: &str) -> Option<IpRange> {
 }
 
 impl View {
-    /// Updates the cluster's settings if this is the Namespace that holds them.
+    /// Updates the cluster's host ownership settings if the changed Namespace is the one whose annotations hold them.
     pub(super) fn update_settings(
         &mut self,
         name: &str,
@@ -99,8 +99,8 @@ impl View {
         }
     }
 
-    /// Clears the cached owners after a change. A new owner also changes the configuration that objects in other
-    /// namespaces contribute.
+    /// Clears the cached host owners after a change. If a host gets a new owner, objects in other namespaces may gain
+    /// or lose the right to use the host, so their configuration changes too.
     pub(super) fn invalidate_owners(
         &mut self,
         claims_hosts: bool,

@@ -36,7 +36,7 @@ pub struct Pod {
     pub excluded_ports: BTreeSet<u32>,
 }
 
-/// Pod annotations that include inbound ports in interception or exclude them.
+/// The pod annotations that list which inbound ports are intercepted, and which are excluded from interception.
 const INCLUDED_PORTS: &str = "traffic.sidecar.istio.io/includeInboundPorts";
 const EXCLUDED_PORTS: &str = "traffic.sidecar.istio.io/excludeInboundPorts";
 
@@ -62,10 +62,11 @@ impl Pod {
                 ports.entry(name.clone()).or_insert(number);
             }
         }
-        // Use the condition that the node reports instead of the ambient label, because clients must not use mTLS to a
-        // pod that no proxy serves yet.
+        // Check the pod condition that the node sets once it redirects the pod's traffic, and not the ambient label. A
+        // labelled pod may not be served by the ambient proxy yet, and clients must not use mTLS until it is.
         let is_ambient = ambient::is_redirected(pod);
-        // The ambient proxy intercepts every port, so the annotations do not apply.
+        // The ambient proxy intercepts every port, so the annotations that include or exclude inbound ports do not
+        // apply.
         let annotations = pod.metadata.annotations.as_ref().filter(|_| !is_ambient);
         let annotation = |name: &str| annotations.and_then(|all| all.get(name));
         let address = status.and_then(|it| it.pod_ip.clone()).unwrap_or_default();

@@ -76,8 +76,8 @@ impl View {
         })
     }
 
-    /// Applies a change to a JWKS Secret. Returns `None` if the Secret is not a JWKS Secret, either before or after the
-    /// change.
+    /// Applies a change to a JWKS Secret. Returns `None` if the Secret was not a JWKS Secret before the change and is
+    /// not one afterwards.
     pub(super) fn update_jwks(
         &mut self,
         key: &ObjectKey,

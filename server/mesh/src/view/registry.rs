@@ -21,8 +21,8 @@ pub struct Registry {
     default_export_to: Vec<String>,
 }
 
-/// Index of services by namespace and by the first label of their selector. It finds the services that select a pod
-/// from the pod's labels, without scanning the whole namespace.
+/// Index of services by namespace and by the first label of their selector. Given a pod's labels, the index finds the
+/// services that select the pod without scanning the whole namespace.
 #[derive(Debug, Default)]
 struct SelectorIndex(BTreeMap<String, BTreeMap<(String, String), Vec<Arc<Service>>>>);
 
@@ -188,7 +188,8 @@ impl Registry {
     }
 }
 
-/// Selects the service that is visible in a namespace from those that share a host, preferring the namespace's own.
+/// Given services that share a host, selects one that is visible in the namespace. A service defined in that namespace
+/// is preferred.
 fn pick_visible<'a>(
     services: &'a [Arc<Service>],
     namespace: &str,

@@ -1,5 +1,5 @@
-//! Scenario tests for Ingresses that must not be served and for host ownership. In the scenarios, namespace `default`
-//! is the owner and `away` makes the conflicting claims.
+//! Scenario tests for host ownership, and for Ingresses that must not be served. In the scenarios, the namespace
+//! `default` owns the hosts, and the namespace `away` makes the conflicting claims.
 
 use trireme_model::ingress::is_access_control;
 

@@ -1,12 +1,12 @@
 //! Runner for the `.scenarios` files. Each scenario starts with `=== NAME`, followed by objects and assertions:
 //!
-//! - `> POD METHOD URL [HEADER=VALUE]... => TEXT`: the request's explanation contains the text. Its last line begins
-//!   with `=> `.
-//! - `! TEXT`: some condition or event contains the text. `! nothing` asserts that there are none.
-//! - `refused: TEXT`: admission rejects the objects with the text.
+//! - `> POD METHOD URL [HEADER=VALUE]... => TEXT`: the explanation of the request contains the text. The last line of
+//!   an explanation begins with `=> `.
+//! - `! TEXT`: some condition or event contains the text. `! nothing` asserts that there are no conditions or events.
+//! - `refused: TEXT`: admission rejects the objects with an error that contains the text.
 //!
-//! `$NAME` expands to the entry of that name in `tokens.txt`, and `$STARS` to a pattern that is too large to compile.
-//! Every scenario also checks that the proxy accepts all generated resources.
+//! `$NAME` expands to the entry of that name in `tokens.txt`, and `$STARS` expands to a pattern that is too large to
+//! compile. Every scenario also checks that the proxy accepts all generated resources.
 
 use trireme_mesh::conditions::{findings, plan, warnings};
 use trireme_mesh::explain::{Request, route};

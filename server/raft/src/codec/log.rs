@@ -120,7 +120,8 @@ impl Codec for StoredMembership {
     }
 }
 
-/// The encoding ends with an empty string, an unused snapshot ID field that the frozen format requires.
+/// The encoding ends with an empty string. That string is the snapshot ID field, which is unused but is part of the
+/// frozen format.
 impl Codec for SnapshotMeta {
     fn size_hint(&self) -> usize {
         self.last_log_id.size_hint() + self.last_membership.size_hint() + 1

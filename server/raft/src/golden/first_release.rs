@@ -1,4 +1,5 @@
-//! The decoder of the first release: its types, decoded with postcard, which is positional and ignores trailing bytes.
+//! The decoder of Trireme's first release: that release's types, decoded with the `postcard` crate. The postcard format
+//! is positional, and its decoder ignores trailing bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,9 @@
-//! Exclusive lock on a database: only one process may have it open, and only once.
+//! Exclusive lock on a database: only one process may have the database open, and only once.
 //!
-//! RocksDB also locks the database, but only when it opens it, and the checks before that must not touch files that
-//! another process is using. This is a POSIX record lock on the same `LOCK` file. Closing any descriptor of that file
-//! releases it, so this handle is closed last and a process never opens a second one.
+//! RocksDB has its own lock, but takes it only when it opens the database. The checks that run earlier also need a
+//! lock, because they must not touch files that another process is using. This module takes a POSIX record lock on the
+//! same `LOCK` file that RocksDB uses. Closing any descriptor of that file releases the lock, so this handle is closed
+//! last, and a process never opens a second handle.
 
 use std::collections::BTreeSet;
 use std::fs::File;

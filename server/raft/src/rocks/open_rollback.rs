@@ -1,8 +1,8 @@
 //! Rollback of a failed database open. RocksDB rewrites its files during recovery, before the store's integrity can be
 //! checked.
 //!
-//! RocksDB never modifies an existing file; it writes a new one and deletes the old. Hard links to all files therefore
-//! preserve the previous state of the database.
+//! RocksDB never modifies an existing file; it writes a new file and deletes the old file. Hard links to all files
+//! therefore preserve the previous state of the database.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -50,7 +50,8 @@ impl OpenRollback {
     /// Restores the saved files. The database must be closed.
     pub fn roll_back(self) -> io::Result<()> {
         let before = names(&self.backup)?;
-        // Restore `CURRENT` last. It refers to all other files, so the database keeps its new state until then.
+        // Restore `CURRENT` last. That file determines which other files RocksDB uses, so the database stays consistent
+        // in its new state until `CURRENT` is replaced.
         let current = |name: &&std::ffi::OsString| name.as_encoded_bytes() == b"CURRENT";
         let (last, first): (Vec<_>, Vec<_>) = before.iter().partition(current);
         for name in first.into_iter().chain(last) {

@@ -12,8 +12,9 @@ const MAX_WRITE_BUFFER_BYTES: usize = 5 << 20;
 const WRITE_BUFFERS: i32 = 4;
 /// Total size of the write buffers of all column families. Exceeding it triggers a flush.
 const TOTAL_WRITE_BUFFER_BYTES: usize = 16 << 20;
-/// Number of flushes after which the state is compacted. Each flush is small but spans the whole key space, so a
-/// compaction rewrites the entire next level, up to 64 MiB. A higher value makes every read check more files.
+/// Number of memtable flushes after which the state column family is compacted. Compactions are expensive: each flushed
+/// file is small but spans the whole key space, so a compaction rewrites the entire next level, up to 64 MiB. A higher
+/// value means fewer compactions, but makes every read check more files.
 const STATE_COMPACTION_TRIGGER: i32 = 8;
 /// The block cache holds only hot blocks. The operating system's page cache holds the rest.
 const BLOCK_CACHE_BYTES: usize = 16 << 20;
@@ -21,8 +22,8 @@ const BLOCK_CACHE_BYTES: usize = 16 << 20;
 const BLOCK_BYTES: usize = 16 << 10;
 /// Compaction readahead. Without it, a compaction makes one system call per block.
 const COMPACTION_READ_BYTES: usize = 256 << 10;
-/// Above this WAL size, lagging column families are flushed, so that old WAL files can be deleted and restarts stay
-/// fast.
+/// When the WAL exceeds this size, RocksDB flushes the column families that still have data in the oldest WAL files.
+/// Those files can then be deleted, which keeps restarts fast.
 const WAL_LIMIT_BYTES: u64 = 64 << 20;
 
 pub(super) fn options() -> Options {
@@ -32,9 +33,9 @@ pub(super) fn options() -> Options {
     options.set_max_total_wal_size(WAL_LIMIT_BYTES);
     options.set_db_write_buffer_size(TOTAL_WRITE_BUFFER_BYTES);
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-    // Buffer WAL writes until the next sync, and write them in one system call. Writing them earlier would only put
-    // them in the page cache: a machine crash loses them either way, and after a process crash they are replayed from
-    // the Raft log.
+    // Buffer WAL writes until the next sync, and then write them in one system call. Writing them earlier would only
+    // put them in the page cache, which adds no safety. A machine crash loses unsynced writes either way, and after a
+    // process crash the state changes are replayed from the Raft log.
     options.set_manual_wal_flush(true);
     options.set_keep_log_file_num(2);
     // Log only fatal errors, because errors are returned to the caller anyway. On a full disk, RocksDB keeps writing
@@ -55,9 +56,10 @@ pub(super) fn disable_perf_counters() {
 
 /// Returns a write buffer size that differs between servers.
 ///
-/// A flush slows a member down. All members write the same data, so with equal sizes they would all flush at once and
-/// delay every quorum. With 64 clients, that raises the p99 latency of puts by 50%. Multiplying the server ID by the
-/// golden ratio spreads consecutive IDs evenly over the size range.
+/// A memtable flush slows a member down. All members write the same data, so with equal buffer sizes they would all
+/// flush at the same time, and no quorum would be free of the slowdown. With 64 clients, simultaneous flushes raise the
+/// p99 latency of puts by 50%. Multiplying the server ID by the golden ratio spreads consecutive IDs evenly over the
+/// size range.
 pub(super) fn write_buffer_bytes(id: u64) -> usize {
     const GOLDEN_RATIO_OF_2_64: u64 = 0x9E37_79B9_7F4A_7C15;
     let spread = (MAX_WRITE_BUFFER_BYTES - MIN_WRITE_BUFFER_BYTES) as u128;
@@ -79,11 +81,11 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     if let Ok(cache) = Cache::new_lru_cache(BLOCK_CACHE_BYTES) {
         table.set_block_cache(CACHE.get_or_init(|| cache));
     }
-    // The index and filter of an open file, about 1% of its size, stay in memory because each lookup consults several
-    // files.
+    // The index and filter blocks of each open file (about 1% of its size) stay in memory, because each lookup consults
+    // several files.
     table.set_block_size(BLOCK_BYTES);
-    // The log is compressed like the state, because RocksDB rewrites each of its files when it reaches the last level
-    // and after a purge.
+    // The Raft log column uses the same compression as the state column. Compression pays off for the log because
+    // RocksDB rewrites each log SST file when the file reaches the last level, and again after a purge.
     if column == Column::State {
         options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
         // Use Bloom filters, because new keys are the common case and most lookups miss.

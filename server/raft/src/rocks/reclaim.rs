@@ -1,7 +1,8 @@
 //! Reclaims the disk space of purged log entries.
 //!
-//! RocksDB frees deleted data only when it compacts the files that contain it. Compaction is driven by writes, and a
-//! purged key range is never written again, so its files would remain forever. They are therefore deleted directly.
+//! RocksDB frees deleted data only when it compacts the files that contain the data. Compaction is driven by writes,
+//! and a purged key range is never written again, so its files would remain forever. This module therefore deletes
+//! those files directly.
 
 use std::io;
 
@@ -12,7 +13,8 @@ impl Inner {
     /// Deletes the SST files that contain only log entries before the key `end`. The purge of those entries must
     /// already be durable.
     pub(super) fn delete_purged_files(&self, end: &[u8]) -> io::Result<()> {
-        // RocksDB's range is inclusive, and `end` may be the oldest retained entry.
+        // RocksDB's range includes its upper bound, but `end` may be the oldest entry that must be kept. Use the
+        // preceding key as the bound.
         let Some(last) = previous_key(end) else {
             return Ok(());
         };

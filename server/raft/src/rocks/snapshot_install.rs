@@ -1,8 +1,8 @@
 //! Raft snapshots on disk: creating, sending, receiving and installing RocksDB checkpoints, which are directories of
 //! hard links.
 //!
-//! `snapshot-N` is a completed checkpoint, and the one with the highest `N` is current. `making-N` and `incoming-N` are
-//! incomplete, and are removed when the store is opened.
+//! A directory named `snapshot-N` is a completed checkpoint; the highest `N` is the current checkpoint. Directories
+//! named `making-N` and `incoming-N` are incomplete, and are removed when the store is opened.
 
 use std::any::Any;
 use std::fs::File;

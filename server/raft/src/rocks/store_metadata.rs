@@ -1,12 +1,13 @@
 //! Store metadata: the file `store.json` next to the database, which records the store's owner, its cluster version and
 //! the last clean shutdown.
 //!
-//! It is read before the database is opened, and a mismatch is rejected with a specific error. The first release does
-//! not write it, so a store without the file is assumed to have that release's cluster version and to belong to the
-//! server that opens it.
+//! The file is read before the database is opened, and a store that does not match is rejected with a specific error.
+//! Trireme's first release does not write the file. A store without it is therefore assumed to have that release's
+//! cluster version, and to belong to the server that opens the store.
 //!
-//! A clean shutdown records the sizes of the database files. This detects later truncation, for example by an
-//! interrupted copy, even where RocksDB would mistake it for an unsynced WAL tail after a power loss.
+//! A clean shutdown records the sizes of the database files. The sizes reveal if a file is later truncated, for example
+//! by an interrupted copy. RocksDB alone would mistake a truncated WAL for a WAL whose unsynced tail was lost in a
+//! power failure.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -42,8 +43,8 @@ pub struct StoreMetadata {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShutdownState {
     pub manifest: String,
-    /// Sizes in bytes of the manifest and the WAL files. The manifest records the sizes of all other files, and RocksDB
-    /// checks those.
+    /// Sizes in bytes of the manifest and the WAL files. Other files need not be listed, because RocksDB checks them
+    /// against the sizes in the manifest.
     pub files: BTreeMap<String, u64>,
 }
 
@@ -130,8 +131,8 @@ impl ShutdownState {
 
     fn compare(&self, database: &Path) -> io::Result<()> {
         if current_manifest(database)? != self.manifest {
-            // The manifest changed, so the first release, which does not update this metadata, has opened the database
-            // since the shutdown. The recorded sizes do not apply.
+            // A different manifest means that the database was opened after the recorded shutdown by Trireme's first
+            // release, which does not update this metadata. The recorded sizes no longer apply.
             return Ok(());
         }
         for (name, expected) in &self.files {

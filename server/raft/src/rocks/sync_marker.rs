@@ -1,18 +1,18 @@
 //! The sync marker: a record, outside the database, of how much of the database has been synced.
 //!
-//! A write-ahead log (WAL) that lost its end looks exactly like one whose end was never synced, so the database alone
-//! cannot show that acknowledged data is missing. The file `synced` next to it holds two lower bounds:
+//! A write-ahead log (WAL) that lost its tail looks exactly like a WAL whose tail was never synced, so the database
+//! alone cannot show that acknowledged data is missing. The file `synced` next to the database holds two lower bounds:
 //!
-//! - **The sync counter.** Every group commit stores the next number in the database. After the WAL is synced, and
-//!   before the writes are acknowledged, the number is written to the marker. A recovered database with a lower number
-//!   has lost data.
-//! - **The sizes of the WAL files and the manifest.** They reveal the loss of an older file, which leaves the counter
-//!   intact.
+//! - **The sync counter.** Every group commit increments a counter in the database. After the WAL is synced, and before
+//!   the writes are acknowledged, the new value is written to the marker. If a recovered database has a lower counter
+//!   than the marker, it has lost data.
+//! - **The sizes of the WAL files and the manifest.** The sizes reveal the loss of an older file, which the counter
+//!   would not detect.
 //!
-//! The marker is never ahead of the disk, so it never rejects a store that only lost unsynced writes. Syncing it with
-//! every commit would double the commit latency; a background thread does so within [`FLUSH_INTERVAL`]. It is therefore
-//! exact after a process crash, and can lag by that interval after a power loss, where [WAL verification](super::wal)
-//! still applies.
+//! The marker never records more than is durable, so it never rejects a store that only lost unsynced writes. Syncing
+//! the marker with every commit would double the commit latency, so a background thread syncs it within
+//! [`FLUSH_INTERVAL`]. The marker is therefore exact after a process crash. After a power loss it can lag by that
+//! interval, but [WAL verification](super::wal) still applies.
 //!
 //! Earlier releases ignore both the file and the counter. A missing or corrupt marker is rebuilt.
 
@@ -34,8 +34,8 @@ use super::store_metadata::ShutdownState as FileSizes;
 pub(super) const COUNTER_KEY: &[u8] = b"sync_counter";
 
 const NAME: &str = "synced";
-/// File offset of the counter record; the sizes record follows at `SIZES_OFFSET`. Both are overwritten in place, which
-/// works on a full disk, and each starts in its own sector.
+/// File offset of the counter record; the record of file sizes follows at `SIZES_OFFSET`. Each record starts in its own
+/// sector, and is overwritten in place so that updates work on a full disk.
 const COUNTER_OFFSET: usize = 0;
 const SIZES_OFFSET: usize = 512;
 /// Maximum delay before the marker is synced. Two additional syncs per second do not affect commit latency.
@@ -70,7 +70,8 @@ impl MarkerContent {
     }
 }
 
-/// A record is the CRC-32C and the length of its payload, both little-endian `u32`, and the payload as JSON.
+/// Reads the record at `offset`. A record consists of the payload's CRC-32C and the payload's length, each a
+/// little-endian `u32`, followed by the JSON payload.
 fn read_record<T: DeserializeOwned>(bytes: &[u8], offset: usize) -> Option<T> {
     let (checksum, rest) = bytes.get(offset..)?.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk()?;
@@ -89,13 +90,13 @@ fn write_record(file: &File, offset: usize, value: &impl Serialize) -> io::Resul
 /// Keeps the marker of an open store up to date.
 pub(super) struct SyncMarker {
     file: Arc<File>,
-    /// Wakes the flusher. Dropping both senders stops it.
+    /// The first sender wakes the flusher thread. Dropping both senders stops the thread.
     signals: Option<(mpsc::SyncSender<()>, mpsc::Sender<()>)>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl SyncMarker {
-    /// Resets the marker to a database that has just been recovered and verified.
+    /// Resets the marker so that it describes a database that has just been recovered and verified.
     pub fn start(directory: &Path, database: &Path, counter: u64) -> io::Result<SyncMarker> {
         let mut options = File::options();
         options.write(true).create(true).truncate(false);
@@ -152,7 +153,7 @@ impl Flusher {
         while woken.recv().is_ok() {
             // Returns early when the store closes.
             stopped.recv_timeout(FLUSH_INTERVAL).ok();
-            // This flush also covers the commits during the wait.
+            // Discard any pending wakeup, because this flush also covers the commits that happened during the wait.
             woken.try_recv().ok();
             // After a failure the marker remains a valid lower bound.
             match self.flush() {
@@ -173,7 +174,8 @@ impl Flusher {
 
     fn record_sizes(&mut self) -> io::Result<()> {
         let sizes = FileSizes::measure(&self.database)?;
-        // The counter covers the active WAL, so its growth alone needs no new record.
+        // Ignore the size of the active WAL. The sync counter already detects data loss in that file, so the sizes need
+        // not be rewritten each time it grows.
         let mut current = sizes.files.clone();
         let wals = current
             .iter_mut()
@@ -184,7 +186,7 @@ impl Flusher {
         if current == self.recorded {
             return Ok(());
         }
-        // A size is a lower bound only once that many bytes are durable.
+        // Sync each file first. A recorded size is a valid lower bound only once that many bytes are durable.
         for name in sizes.files.keys() {
             File::open(self.database.join(name))?.sync_data()?;
         }

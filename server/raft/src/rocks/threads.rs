@@ -9,9 +9,10 @@ use bytes::Bytes;
 use super::{COUNTER_KEY, Inner, locked};
 use crate::engine::{Column, Done, Write};
 
-/// Group commit: writes everything queued as one batch with one sync, then runs the callbacks.
+/// The group commit writer. It writes everything that is queued as one batch with one fsync, and then runs the
+/// callbacks.
 ///
-/// The queue is bounded by its caller, the log store, which tracks the pending bytes.
+/// The queue has no size limit of its own. Its caller, the log store, limits the number of pending bytes.
 pub(super) struct Writer {
     inner: Arc<Inner>,
     queue: Arc<Queue>,
@@ -22,13 +23,15 @@ pub(super) struct Writer {
 struct Queue {
     pending: Mutex<Pending>,
     arrived: Condvar,
-    /// Held from dequeuing writes until they are written, so that they reach the database in queue order.
+    /// This lock is held from when writes are dequeued until they have been written, so that they reach the database in
+    /// queue order.
     write_order: Mutex<()>,
 }
 
 #[derive(Default)]
 struct Pending {
-    /// The queued writes. An unsynced `write` call may already have taken and written earlier ones.
+    /// The queued writes. An unsynced `write` call also writes out the queue, so some callbacks in `done` may belong to
+    /// writes that are no longer in this list.
     writes: Vec<Write>,
     /// The error, if an unsynced `write` call failed to write queued writes.
     failed: Option<io::Error>,
@@ -189,8 +192,8 @@ impl Worker {
     }
 
     pub(super) fn run(&self, job: Job) {
-        // The thread outlives the sender. If a job is dropped anyway, its callback is dropped too, which the caller
-        // sees as a closed channel.
+        // Ignore a send error, which should not occur because the thread outlives the sender. If a job is dropped
+        // anyway, its callback is dropped too, and the caller sees a closed channel.
         if let Some(jobs) = &self.jobs {
             jobs.send(job).ok();
         }
@@ -204,7 +207,8 @@ impl Drop for Worker {
     }
 }
 
-/// Joins a thread unless it is the current one. That happens when a callback on the thread drops the last owner.
+/// Joins a thread, unless it is the current thread. A thread would try to join itself if a callback running on that
+/// thread drops the last reference to the thread's owner.
 fn join(thread: Option<JoinHandle<()>>) {
     if let Some(thread) = thread
         && thread.thread().id() != std::thread::current().id()

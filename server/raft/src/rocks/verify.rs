@@ -1,7 +1,7 @@
 //! Startup checks that a store still contains everything that it has synced.
 //!
-//! A server that has lost a vote or an acknowledged entry can elect a leader that lacks committed writes. Such a server
-//! must therefore not start.
+//! A server that has lost a vote or an acknowledged entry could help to elect a leader that lacks committed writes.
+//! Such a server must therefore not start.
 
 use std::io;
 use std::path::Path;
@@ -47,7 +47,8 @@ fn verify_file_sizes(database: &Path, sizes: &FileSizes) -> io::Result<()> {
         }
     }
     match newest_missing {
-        // RocksDB itself deletes a WAL once its content is in SST files.
+        // RocksDB deletes a WAL file once its content is in SST files, so a missing WAL file is an error only if
+        // recovery still needs it.
         Some((number, name)) if number == u64::MAX || number >= oldest_needed_wal(database)? => {
             Err(damaged(format!("db/{name} is missing")))
         }
@@ -76,7 +77,7 @@ pub(super) fn verify_content(store: &Inner, synced: &MarkerContent) -> io::Resul
             "the write-ahead log in db/ has lost its last {lost} synced commits"
         )));
     }
-    // `check_integrity` already reads the log column.
+    // Skip the log column, which `check_integrity` already reads.
     for column in [Column::Meta, Column::State] {
         let mut options = ReadOptions::default();
         options.fill_cache(false);

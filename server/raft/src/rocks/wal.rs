@@ -1,11 +1,12 @@
 //! Verification of RocksDB's write-ahead log (WAL) files before RocksDB replays them.
 //!
-//! Point-in-time recovery stops at the first invalid record and reports success. That is correct for a torn write, which
-//! was never synced, and loses data in every other case. A torn write leaves a truncated record, garbage at the end of the
-//! file, or sectors of zeros. An invalid record that is none of these, because intact records follow it, is corruption.
+//! RocksDB's point-in-time recovery stops at the first invalid record and reports success. That behaviour is correct
+//! for a torn write, which was never synced, but it silently loses data in every other case. A torn write leaves a
+//! truncated record, garbage at the end of the file, or sectors of zeros. If an invalid record is followed by intact
+//! records and does not fit any of these patterns, the file is corrupt.
 //!
-//! This check needs nothing but the files, so it also covers the stores of earlier releases and received snapshots. Damage
-//! that looks like a torn write is detected by the [sync marker](super::sync_marker).
+//! This check needs nothing but the files, so it also covers received snapshots and the stores of earlier releases.
+//! Damage that looks like a torn write is detected by the [sync marker](super::sync_marker).
 
 use std::io;
 use std::path::Path;
@@ -15,7 +16,8 @@ const BLOCK_BYTES: usize = 32 << 10;
 /// Size of a record header: a masked CRC-32C of the type and payload (4 bytes), the payload length (2 bytes) and the
 /// type (1 byte).
 const HEADER_BYTES: usize = 7;
-/// Record types: a complete write, and the first and last fragments of a split one. Type 3 is a middle fragment.
+/// The record types: a complete write (`FULL`), and the first and last fragments of a write that was split (`FIRST`,
+/// `LAST`). Type 3 is a middle fragment.
 const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const LAST: u8 = 4;
@@ -94,8 +96,8 @@ fn has_unwritten_sector(wal: &[u8], start: usize, end: usize) -> bool {
             || wal[boundary..end].chunks_exact(SECTOR_BYTES).any(is_zero))
 }
 
-/// Returns true if RocksDB would skip the gap at `offset` and replay later writes without the missing ones. It treats a
-/// header of zeros as preallocated space and continues with the next block.
+/// Returns true if RocksDB would skip the gap at `offset`, and replay later writes without the writes that are missing
+/// in the gap. RocksDB treats a header of zeros as preallocated space and continues with the next block.
 fn replay_resumes(wal: &[u8], mut offset: usize) -> bool {
     while wal.get(offset..offset + HEADER_BYTES).is_some_and(is_zero) {
         offset = next_block(offset);
@@ -107,7 +109,8 @@ fn replay_resumes(wal: &[u8], mut offset: usize) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns a WAL that RocksDB wrote, with one record or run of fragments for each value size.
+    /// Returns a WAL written by RocksDB that contains one put for each value size in `sizes`. Each put is one record,
+    /// or several fragments if it is large.
     fn wal_of(sizes: &[usize]) -> Vec<u8> {
         let directory = tempfile::TempDir::new().unwrap();
         let database = rocksdb::DB::open_default(directory.path()).unwrap();
@@ -158,7 +161,7 @@ mod tests {
             let extended = [&wal[..], &[filler; 5_000]].concat();
             assert_eq!(corrupt_offset(&extended), None, "tail of {filler}");
         }
-        // Later sectors reached the disk, and an earlier one did not.
+        // Simulate a torn write in which later sectors reached the disk but an earlier sector did not.
         for unwritten in [record_end(&wal, 0)..512, 1024..1536] {
             let mut torn = wal.clone();
             torn[unwritten.clone()].fill(0);

@@ -19,8 +19,9 @@ use trireme_raft::{
 use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn, TxnReply};
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// A loopback address other than 127.0.0.1. Outgoing connections use 127.0.0.1 as their source address, so on that
-/// address they could take the port of a stopped server.
+/// The listen address for test servers: any free port on a loopback address other than 127.0.0.1. Outgoing connections
+/// use 127.0.0.1 as their source address, so their ephemeral ports could take the port of a stopped server that
+/// listened on 127.0.0.1.
 pub const ANY_PORT: &str = "127.0.0.2:0";
 
 pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {

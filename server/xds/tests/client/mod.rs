@@ -136,7 +136,8 @@ impl World {
         versions(table)
     }
 
-    /// Returns the versions of the resources of a type that the client needs by following references.
+    /// Returns the versions of the resources of one type that the client should have, given the references in its other
+    /// resources.
     pub fn needed(&self, kind: Kind, client: &Client) -> BTreeMap<String, u64> {
         let mut all = self.expected(kind);
         if kind == Kind::Endpoint {
@@ -195,8 +196,8 @@ impl View for World {
     }
 }
 
-/// Handles responses as Envoy does: before it ACKs clusters it subscribes to their endpoints, and before it ACKs
-/// listeners it subscribes to their routes.
+/// A simulated client that handles responses as Envoy does. It subscribes to the endpoints of new clusters before it
+/// ACKs the clusters, and subscribes to the routes of new listeners before it ACKs the listeners.
 pub struct Client {
     protocol: Protocol,
     session: Session,
@@ -255,8 +256,8 @@ impl Client {
         }
     }
 
-    /// Opens a new stream and reports the versions that the client has. The state-of-the-world protocol cannot do that,
-    /// so there the client starts empty.
+    /// Opens a new stream and reports the resource versions that the client already has. The state-of-the-world
+    /// protocol cannot report per-resource versions, so with that protocol the client starts empty.
     pub fn reconnect(&mut self) {
         self.session = Session::new(self.protocol);
         self.nonces.clear();

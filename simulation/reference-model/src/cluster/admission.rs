@@ -37,7 +37,7 @@ impl World {
         self.charge(kind, object)
     }
 
-    /// Adds a new object's usage to the quotas of its namespace, and rejects the object if it exceeds one.
+    /// Adds a new object's usage to the quotas of its namespace, and rejects the object if it would exceed any quota.
     fn charge(&mut self, kind: &Kind, object: &Value) -> Result<(), Rejection> {
         let mut charged: Vec<(Id, Value)> = Vec::new();
         for (id, stored) in &self.objects {

@@ -108,8 +108,8 @@ impl World {
         }
     }
 
-    /// Lets one node agent clean up a local-path volume that is being deleted, which removes the PersistentVolume.
-    /// Returns false if there is none.
+    /// Lets one node agent clean up a local-path volume that is being deleted. The cleanup removes the
+    /// PersistentVolume. Returns false if no volume is waiting for cleanup.
     pub(super) fn remove_directories(&mut self) -> bool {
         let is_due = |object: &Value| {
             let finalizers = meta::finalizers(object);

@@ -187,8 +187,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns true if another Service already has one of this Service's load balancer IPs. The real API reserves each
-    /// IP as a key together with the status update.
+    /// Returns true if another Service already has one of this Service's load balancer IPs. The real API server
+    /// prevents such conflicts by reserving a storage key for each IP in the same transaction as the status update.
     fn has_address_conflict(&self, id: &Id, service: &Value) -> bool {
         let requested = metallb::allocated_ips(service);
         let others = self.objects.iter();
@@ -229,7 +229,8 @@ impl World {
             "Orphan" => finalizers.push(json!("orphan")),
             _ => {}
         }
-        // These objects have no graceful termination period.
+        // Graceful termination applies only to pods that are bound to a node, have not terminated, and are deleted with
+        // a nonzero grace period.
         let immediately = kind != kinds::POD
             || grace == Some(0)
             || at(&object, "/spec/nodeName").is_null()
@@ -251,7 +252,7 @@ impl World {
             }
             self.store(id, object);
         } else if grace == Some(0) && at(&object, "/metadata/deletionGracePeriodSeconds") != 0 {
-            // A finalizer keeps the object, but its grace period still ends.
+            // A finalizer prevents the object from being removed, but the deletion ends its grace period anyway.
             object["metadata"]["deletionGracePeriodSeconds"] = json!(0);
             self.store(id, object);
         }

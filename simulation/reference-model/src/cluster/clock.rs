@@ -7,18 +7,20 @@ use trireme_model::kinds;
 use super::World;
 use super::invariants::Violation;
 
-/// Heartbeat interval while a node is down. It is short enough that the node lifecycle controller still sees the other
-/// nodes as healthy when it marks that node as unresponsive.
+/// Heartbeat interval while some node is down. The interval is short enough that the other nodes still look healthy
+/// when the node lifecycle controller marks the failed node as unresponsive.
 const DEGRADED_HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(4);
 /// Heartbeat interval while all nodes are up. It is just short enough that no node is considered unresponsive.
 const HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(9);
 /// Minimum time step, so that time always advances.
 const MIN_TIME_STEP: SignedDuration = SignedDuration::from_millis(1);
-/// Retry delay of a key whose write was forbidden. It equals the executor's maximum backoff.
+/// Delay before an object is reconciled again after one of its writes was rejected as forbidden. The delay equals the
+/// real executor's maximum backoff.
 const FORBIDDEN_BACKOFF: SignedDuration = SignedDuration::from_secs(30);
 
 impl World {
-    /// Returns a counter of all changes so far. If it is unchanged, no observable state has changed.
+    /// Returns the total number of changes so far. If two calls return the same number, no observable state changed
+    /// between them.
     pub fn changes(&self) -> u64 {
         self.revision + self.machines.as_ref().map_or(0, |it| it.changes())
     }

@@ -1,7 +1,7 @@
-//! Model of CSI volume attachment, for both the driver and the node.
+//! Model of CSI volume attachment, for both the CSI driver and the node.
 //!
-//! A node reports its volumes in `status.volumesInUse`, and mounts one only when it is also listed in
-//! `status.volumesAttached`.
+//! A node reports the volumes that it needs in `status.volumesInUse`. It mounts a volume only when that volume is also
+//! listed in `status.volumesAttached`.
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
@@ -17,7 +17,7 @@ fn items<'a>(value: &'a Value, path: &str) -> impl Iterator<Item = &'a Value> {
 }
 
 impl World {
-    /// Returns the names under which node statuses list a pod's attachable volumes.
+    /// Returns the names of a pod's attachable volumes, in the form in which they appear in a Node's status.
     pub fn attachable_volumes_of(&self, pod: &Value) -> Vec<String> {
         let text = |value: Value| value.as_str().unwrap_or_default().to_owned();
         items(pod, "/spec/volumes")
@@ -49,8 +49,8 @@ impl World {
         })
     }
 
-    /// Lets one driver attach a volume, or one node update its `volumesInUse`. Returns false if there was nothing to
-    /// do.
+    /// Lets one CSI driver attach a volume, or lets one node update its `volumesInUse`. Returns false if there was
+    /// nothing to do.
     pub(super) fn step_attachments(&mut self) -> bool {
         let mut stored_kinds = self.objects.keys().map(|(kind, _)| kind);
         if !stored_kinds.any(|kind| kind == kinds::VOLUME_ATTACHMENT) {

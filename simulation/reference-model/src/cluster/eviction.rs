@@ -50,7 +50,8 @@ impl World {
     }
 }
 
-/// Returns true if the budget has enough healthy pods that an unready pod can be evicted without using it.
+/// Returns true if the PodDisruptionBudget has enough healthy pods that an unready pod can be evicted without consuming
+/// an allowed disruption.
 fn has_enough_healthy(budget: &Value) -> bool {
     let count = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
     count("desiredHealthy") > 0 && count("currentHealthy") >= count("desiredHealthy")

@@ -70,8 +70,8 @@ fn has_app_label(object: &Value, app: &str) -> bool {
     object["metadata"]["labels"]["app"] == app
 }
 
-/// Checks a Deployment's ReplicaSet sizes, pod count and ready pods against the bounds. Assumes that its pods become
-/// ready and that nothing else deletes them.
+/// Checks a Deployment's ReplicaSet sizes, pod count and ready pods against the rollout bounds. Assumes that the
+/// Deployment's pods become ready, and that only its own controllers delete them.
 pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Violation> {
     let Bounds {
         replicas,

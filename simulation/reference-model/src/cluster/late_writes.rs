@@ -1,13 +1,14 @@
-//! Writes that are in flight when a leader crashes. They can arrive at any later time, under a new leader, so each must
-//! carry its own preconditions: UID, resource version or name.
+//! Writes that are in flight when a leader crashes. Such a write can arrive at any later time, under a new leader, so
+//! each write must carry its own preconditions: UID, resource version or name.
 
 use trireme_controllers::{Action, Intent};
 use trireme_model::meta;
 
 use super::World;
 
-/// Returns true if the write identifies its target object. A create with `generateName` does not: a late create cannot
-/// be distinguished from an intended one, so the object is created and later deleted as surplus.
+/// Returns true if the write identifies its target object. A create with `generateName` has no fixed target. If such a
+/// create arrives late, the API cannot tell it from a current request, so the object is created, and its controller
+/// later deletes it as surplus.
 fn has_fixed_target(intent: &Intent) -> bool {
     match &intent.action {
         Action::Create { object, .. } => meta::generate_name(object).is_empty(),
@@ -17,7 +18,8 @@ fn has_fixed_target(intent: &Intent) -> bool {
 }
 
 impl World {
-    /// Crashes the leader after it has sent the first wave of the remaining writes, which stay in flight.
+    /// Crashes the leader after it has sent the first wave (group of concurrent writes) in `rest`. The writes of that
+    /// wave stay in flight.
     pub(super) fn crash_in_flight(&mut self, rest: &[&Intent]) {
         if !self.late_writes {
             return;

@@ -21,8 +21,8 @@ const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 #[derive(Clone, Copy, Debug)]
 pub struct Task {
     pub seconds: i64,
-    /// Number of attempts that fail before one succeeds. It applies per index for an Indexed Job, and across all pods
-    /// otherwise.
+    /// Number of attempts that fail before an attempt succeeds. Attempts are counted per completion index for an
+    /// Indexed Job, and across all pods otherwise.
     pub failures: u32,
 }
 
@@ -207,7 +207,7 @@ impl World {
         let exit = machines.exits.get(uid).copied();
         let terminating = meta::deletion_timestamp(pod).is_some();
         if terminating || is_terminated(pod) {
-            // A finalizer keeps the object.
+            // The pod's grace period has ended, but a finalizer prevents the object from being removed.
             let is_kept = meta::deletion_grace_period_seconds(pod) == Some(0)
                 && !meta::finalizers(pod).is_empty();
             return match (runs, is_terminated(pod)) {

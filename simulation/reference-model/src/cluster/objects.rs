@@ -88,7 +88,7 @@ impl World {
     /// Patches an object as `kubectl patch --type merge` does.
     ///
     /// # Errors
-    /// Returns the API's rejection.
+    /// Returns an error if the API rejects the patch.
     pub fn change(&mut self, kind: &Kind, key: &ObjectKey, patch: &Value) -> Result<(), Rejection> {
         let known = self.objects.get(&(kind.clone(), key.clone()));
         let mut object = known.cloned().ok_or(Rejection::NotFound)?;
@@ -96,8 +96,8 @@ impl World {
         self.update(kind, object)
     }
 
-    /// Executes the first `limit` intents of a plan that was not made by this cluster's controllers. Returns how many
-    /// succeeded.
+    /// Executes the first `limit` intents (planned writes) of a plan that was not made by this cluster's controllers.
+    /// Returns the number of writes that succeeded.
     pub fn execute_external_plan(&mut self, plan: &Plan, limit: usize) -> u64 {
         let mut written = 0;
         for intent in plan.intents.iter().take(limit) {

@@ -16,11 +16,13 @@ use crate::release::client::{Client, JSON};
 use crate::release::load::Load;
 
 const WATCHED: &str = "watched";
-/// Name prefix of the measured objects. It distinguishes them from the ConfigMap that every namespace has.
+/// Name prefix of the measured ConfigMaps. The prefix distinguishes them from the ConfigMap that is created
+/// automatically in every namespace.
 const EVENT: &str = "event-";
 /// Timeout for an event to reach all watchers.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Connections are opened in batches of this size, because the servers close connections that send no request.
+/// Number of connections that are opened at a time. The watches of a batch start before the next batch is opened,
+/// because the servers close connections that wait too long before sending a request.
 const CONNECT_BATCH_SIZE: usize = 50;
 /// Number of file descriptors that this process and the servers need in addition to the watch connections.
 const OTHER_FILES: u64 = 1024;

@@ -13,10 +13,11 @@ use super::traffic::Caller;
 use crate::control_plane::ControlPlane;
 use crate::process;
 
-/// Interval at which each proxy is polled for a change, which is also the largest measurement error. With faster
-/// polling, 100 proxies would spend more CPU on answering polls than on applying the change.
+/// Interval at which each proxy is polled to see whether it has applied a change. The interval is also the largest
+/// measurement error. With faster polling, 100 proxies would spend more CPU on answering polls than on applying the
+/// change.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Pause between changes, so that servers and proxies are idle for each one.
+/// Pause between route changes, so that the servers and proxies are idle when each change starts.
 const CHANGE_PAUSE: Duration = Duration::from_millis(50);
 /// Pause between endpoint changes, long enough that they are pushed separately.
 const ENDPOINT_PAUSE: Duration = Duration::from_millis(25);
@@ -57,8 +58,8 @@ pub struct RouteChanges {
     pub slowest_latencies: Vec<Duration>,
     /// Sorted times until the write was acknowledged.
     pub write_latencies: Vec<Duration>,
-    /// CPU time per change, summed over all servers. `proxies_cpu` is the same for all proxies (including their poll
-    /// responses), and `polling_cpu` for the polling client.
+    /// CPU time per route change. `servers_cpu` is the sum over all servers. `proxies_cpu` is the sum over all proxies,
+    /// including the time spent answering polls. `polling_cpu` is the time used by the polling client.
     pub servers_cpu: Duration,
     pub proxies_cpu: Duration,
     pub polling_cpu: Duration,
@@ -106,7 +107,8 @@ pub async fn route_changes(
         polling_cpu: Duration::ZERO,
     };
     let mut spent = CpuTimes::default();
-    // The first change is an uncounted warm-up. Once it is applied, all earlier work has finished.
+    // The first change is a warm-up and is not counted. Once the proxies have applied it, the servers and proxies have
+    // also finished all earlier work.
     for number in 0..=count {
         if number == 1 {
             spent = CpuTimes::read(plane, sidecars)?;
@@ -115,7 +117,8 @@ pub async fn route_changes(
         let begin = Instant::now();
         objects.change_route(generation).await?;
         let written = begin.elapsed();
-        // Polling starts after the write returns, so no latency is reported as lower than the write's.
+        // Polling starts only after the write returns, so a reported propagation latency is never lower than the
+        // latency of the write.
         let mut polls = JoinSet::new();
         let callers: Vec<Caller> = sidecars
             .iter_mut()

@@ -1,5 +1,5 @@
-//! Objects for the mesh benchmark: Services with ten endpoints each, the Sidecar resource that scopes them, and the
-//! route that changes.
+//! Objects for the mesh benchmark: Services with ten endpoints each, the Sidecar resource that limits which Services a
+//! proxy is configured with, and the route that the benchmark changes.
 
 use std::time::Instant;
 
@@ -98,8 +98,9 @@ fn sidecar() -> Value {
     })
 }
 
-/// Returns a VirtualService for the first Service that responds directly with the generation. It avoids the upstream,
-/// because CPU spent on polling 100 proxies would delay the change.
+/// Returns a VirtualService that makes the proxy answer requests to the first Service directly, with the route's
+/// generation in the response. The requests do not reach the upstream, because forwarding the polls of 100 proxies
+/// would use enough CPU to delay the route change.
 fn virtual_service(generation: u64) -> Value {
     json!({
         "apiVersion": ISTIO, "kind": "VirtualService",
@@ -135,7 +136,8 @@ impl Objects {
         self.count
     }
 
-    /// Returns the cluster IPs of the Services that the workloads call. The first one has the changing route.
+    /// Returns the cluster IPs of the Services that the workloads call. The first Service is the one whose route the
+    /// benchmark changes.
     pub fn called(&self) -> &[String] {
         &self.called
     }
@@ -244,7 +246,7 @@ impl Objects {
     pub async fn change_endpoint(&mut self, target: Slice) -> anyhow::Result<()> {
         self.endpoint += 1;
         let number = target.service();
-        // Use a different address each time, and one that no other endpoint has.
+        // Each change uses a new address that no other endpoint has.
         let host = 20 + usize::try_from(self.endpoint % 200)?;
         let patch = json!([{
             "op": "replace", "path": "/endpoints/0/addresses/0", "value": address(number, host),

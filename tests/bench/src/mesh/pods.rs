@@ -112,7 +112,8 @@ impl Pods {
             .stderr(File::create(self.directory.join(format!("{name}.log")))?)
             .uid(PROXY_USER)
             .gid(PROXY_USER);
-        // Spawn from a thread inside the namespace, because the proxy's user is not allowed to enter it.
+        // Spawn the proxy from a thread that is already in the pod's network namespace, because the proxy's
+        // unprivileged user is not allowed to enter the namespace.
         let process = run_in(&path, || Process::start(command, &name))??;
         let callers = self.called.iter();
         let callers = callers.map(|service| Caller::new(path.clone(), service));

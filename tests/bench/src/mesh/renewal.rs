@@ -1,9 +1,9 @@
 //! Measures the server CPU cost of renewing every workload's certificate.
 //!
-//! Each workload has its own service account, token and instance of the proxy's xDS client, which runs in this process
-//! and serves no traffic. Renewal is not forced: as in a pod, the client generates a key and requests a certificate on
-//! its stream at half of the certificate's lifetime. All server CPU time until the last renewal is counted, including
-//! idle usage.
+//! Each workload has its own service account, token and instance of the proxy's xDS client. The clients run in this
+//! process and serve no traffic. The benchmark does not force renewals. As in a pod, a client waits until half of its
+//! certificate's lifetime has passed, then generates a key and requests a new certificate on its xDS stream. All server
+//! CPU time until the last renewal is counted, including idle usage.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -31,11 +31,12 @@ use crate::process;
 /// Limit on the total server CPU time for `REFERENCE_WORKLOADS` renewals.
 pub const LIMIT: Duration = Duration::from_secs(10);
 const REFERENCE_WORKLOADS: u32 = 1000;
-/// Certificate lifetime. Half of it is enough for 1,000 workloads to connect in sequence.
+/// Certificate lifetime. Renewals start after half of the lifetime, which leaves enough time for 1,000 workloads to
+/// connect one after the other.
 const CERTIFICATE_TTL: Duration = Duration::from_secs(40);
-/// Number of unscoped workloads (those without a Sidecar resource). It is limited because each keeps the configuration
-/// of all Services in this process's memory. With fewer workloads, the servers' idle CPU usage would distort the
-/// per-workload cost.
+/// Number of unscoped workloads, which are workloads without a Sidecar resource. The number cannot be much higher,
+/// because each such workload keeps the configuration of all Services in this process's memory. It cannot be much
+/// lower, because the servers' idle CPU usage would then distort the cost per workload.
 const UNSCOPED_WORKLOADS: u16 = 250;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -119,7 +120,7 @@ async fn renewals(
     wait_for_new_keys(&all, all.iter().map(Workload::key).collect()).await?;
     let scale = |time: Duration| time * REFERENCE_WORKLOADS / u32::from(count);
     let spent = Duration::from_nanos(plane.cpu_nanos()? - before.0);
-    // Idle usage does not scale with the number of workloads.
+    // The servers' idle CPU usage does not depend on the number of workloads, so scale only the remaining CPU time.
     let idle_cpu = begin.elapsed().mul_f64(idle_nanos / 1e9).min(spent);
     let found = Renewals {
         workloads: count,
@@ -141,7 +142,7 @@ async fn renewals(
     Ok(found)
 }
 
-/// Waits until every workload has a certificate for a key other than its previous one.
+/// Waits until every workload has a certificate whose key differs from the workload's key in `previous`.
 async fn wait_for_new_keys(
     all: &[Workload],
     previous: Vec<Option<Arc<[u8]>>>,

@@ -34,7 +34,7 @@ pub struct Node {
 struct ClusterGuard {
     program: PathBuf,
     data: PathBuf,
-    /// Declared last, so that it is removed last.
+    /// This field is declared last, so that the directory is removed after the other fields are dropped.
     _directory: TempDir,
 }
 

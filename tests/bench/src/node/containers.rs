@@ -1,8 +1,8 @@
 //! Container startup benchmark. Alternates between Trireme's runtime and Debian's crun and runc, with the same
 //! configuration.
 //!
-//! Trireme's time includes starting the shim, opening the log and mounting the layers. The others leave that to their
-//! caller and get a prepared root file system.
+//! Trireme's startup time includes starting the shim, opening the container log and mounting the image layers. crun and
+//! runc leave these steps to their caller, and are given a prepared root file system.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -20,14 +20,14 @@ use crate::mesh::{percentile, sibling_binary};
 use crate::metrics::Metric;
 
 const PEERS: [&str; 2] = ["crun", "runc"];
-/// Statically linked, so the root file system needs nothing else.
+/// Path of a statically linked BusyBox. The container's root file system needs nothing besides this binary.
 const BUSYBOX: &str = "/bin/busybox";
 
 /// Runtime, cgroup and directory shared by all runs.
 struct Fixture {
     runtime: Runtime,
     cgroup: Cgroup,
-    /// Declared last, so that it is removed last.
+    /// This field is declared last, so that the directory is removed after the other fields are dropped.
     directory: TempDir,
 }
 
@@ -166,7 +166,8 @@ impl Fixture {
     }
 
     fn call(&self, peer: &str, args: &[&OsStr]) -> anyhow::Result<()> {
-        // Use a file instead of a pipe, because the container keeps stderr open.
+        // Capture stderr in a file. The container inherits stderr and keeps it open, so reading from a pipe would
+        // block.
         let stderr = self.path("errors");
         let mut command = Command::new(peer);
         command

@@ -1,7 +1,8 @@
 //! Memory usage of the node agent and shims while many pods run.
 //!
-//! PSS is the memory that a process adds to the host. RSS is reported too; it counts shared pages, such as the shim
-//! binary, in every process. The agent's limit applies to PSS, and the shims' limit to RSS.
+//! The proportional set size (PSS) is the memory that a process adds to the host. RSS is also reported. Unlike PSS, it
+//! counts shared pages, such as those of the shim binary, in full for every process. The memory limit for the agent
+//! applies to PSS, and the limit for the shims applies to RSS.
 
 use std::path::Path;
 use std::time::Duration;
@@ -75,7 +76,8 @@ fn shims(data: &Path) -> anyhow::Result<Vec<u32>> {
         let id = path
             .file_name()
             .and_then(|name| name.to_str()?.parse().ok());
-        // A process that has exited in the meantime reads as empty and is skipped.
+        // If the process has exited in the meantime, its files in `/proc` are treated as empty, and the process is
+        // skipped.
         let read = |file: &str| std::fs::read(path.join(file)).unwrap_or_default();
         if let Some(id) = id
             && read("comm").trim_ascii() == SHIM.as_bytes()

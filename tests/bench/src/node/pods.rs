@@ -17,10 +17,10 @@ use crate::metrics::Metric;
 pub const NAMESPACE: &str = "default";
 /// Image that is preloaded on every node.
 pub const IMAGE: &str = "trireme.local/hello:latest";
-/// Pause between sequential pod starts, so that the servers and node are idle for each one.
+/// Pause between sequential pod starts, so that the servers and the node are idle when each pod is created.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Limit for the median latency of sequential pod starts. `P99_LIMIT_MS` limits their p99, and `AT_ONCE_LIMIT_MS` the
-/// total time for 100 concurrent starts.
+/// `MEDIAN_LIMIT_MS` and `P99_LIMIT_MS` limit the median and p99 latency of sequential pod starts. `AT_ONCE_LIMIT_MS`
+/// limits the total time for 100 concurrent pod starts.
 const MEDIAN_LIMIT_MS: f64 = 60.0;
 const P99_LIMIT_MS: f64 = 300.0;
 const AT_ONCE_LIMIT_MS: f64 = 10_000.0;
@@ -107,7 +107,7 @@ impl Pods {
     /// Starts pods sequentially, each after the previous one is deleted.
     pub async fn one_by_one(&mut self, count: u32) -> anyhow::Result<Vec<Metric>> {
         let mut times: [Vec<Duration>; 3] = Default::default();
-        // The first pod is an uncounted warm-up that creates shared state.
+        // The first pod is a warm-up and is not counted, because starting it also creates state that later pods share.
         for number in 0..=count {
             let name = format!("one-{number}");
             let steps = with_timeout("the pod to be running", self.start(&name)).await?;

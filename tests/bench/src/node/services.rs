@@ -25,14 +25,14 @@ const CHANGED: &str = "changed";
 const ENDPOINTS: u32 = 5;
 /// Number of concurrent create requests.
 const CREATE_CONCURRENCY: usize = 32;
-/// Interval between probe connections. A change is detected at most this late, plus one timer tick.
+/// Interval between probe connections. The delay in detecting a change is at most this interval plus one timer tick.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Pause between changes, so that the servers and node are idle for each one.
+/// Pause between endpoint changes, so that the servers and the node are idle when each change starts.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Latency limit for a change.
 const LIMIT_MS: f64 = 20.0;
 
-/// Returns an unused address for an endpoint of the other Services, which receive no traffic.
+/// Returns an unused IP address for an endpoint of a background Service. Background Services receive no traffic.
 fn unused_address(number: u32) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 200, 0, 1)) + number)
 }

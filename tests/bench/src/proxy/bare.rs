@@ -18,13 +18,15 @@ pub struct Options {
 }
 
 const LISTENER: u64 = u64::MAX;
-/// Pause after a poll that returned several messages. The kernel's timer slack doubles it.
+/// Pause after a poll that returned several messages, so that more events accumulate for the next poll. The kernel's
+/// timer slack doubles the actual length of the pause.
 const PAUSE: Duration = Duration::from_micros(50);
 /// Buffer size, larger than any message in the benchmark.
 const MESSAGE_BYTES: usize = 1024;
 const EVENTS: usize = 256;
 
-/// Forwards traffic until the process is killed. Writes are blocking, but the benchmark's small messages never block.
+/// Forwards traffic until the process is killed. The sockets use blocking writes, but the benchmark's messages are so
+/// small that a write never has to wait.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
     let listener = TcpListener::bind(at(options.port))?;

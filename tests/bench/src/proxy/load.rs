@@ -21,7 +21,7 @@ pub enum Protocol {
     Policies,
     /// HTTP/1.1 through two proxies connected by mTLS. Counts the CPU time of both.
     Pair,
-    /// A full mTLS handshake per request. The rate is per second of proxy CPU time.
+    /// A full mTLS handshake for each request. The result is the number of handshakes per second of proxy CPU time.
     Handshake,
 }
 
@@ -117,7 +117,8 @@ pub fn measure(
     })
 }
 
-/// Performs full handshakes in sequence, without session resumption and with one request each. Returns their number.
+/// Performs full TLS handshakes one after the other, without session resumption and with one request each. Returns the
+/// number of handshakes.
 fn handshakes(address: SocketAddr, options: &Options) -> anyhow::Result<f64> {
     let mut command = pinned(&options.cores, Path::new("openssl"));
     command.args([

@@ -1,5 +1,6 @@
-//! A mesh-style proxy pair, configured with the same xDS messages for Trireme and Envoy. It uses TLS 1.3 with P-256
-//! certificates on both sides. A separate port has 100 authorization policies, of which the last allows the load.
+//! A pair of proxies connected by mTLS, as in a mesh. Trireme and Envoy are configured with the same xDS messages. The
+//! pair uses TLS 1.3 with P-256 certificates on both sides. A separate port has 100 authorization policies, and the
+//! last policy allows the benchmark's requests.
 
 use std::path::Path;
 

@@ -42,7 +42,8 @@ pub struct Cost {
 pub struct Load {
     pub plane: ControlPlane,
     tls: TlsConnector,
-    /// Number of measurements so far. It is part of object names, which keeps them unique.
+    /// Number of measurements so far. Object names include this number, so that each measurement writes objects with
+    /// new names.
     runs: usize,
     /// Number of objects created so far.
     pub objects: usize,
@@ -194,8 +195,8 @@ impl Load {
     }
 }
 
-/// Writes sequentially until `end`. Returns the total number of writes and the latencies of those that began after
-/// `start`.
+/// Writes sequentially until `end`. Returns the total number of writes, and the latencies of the writes that began
+/// after `start`.
 async fn write_sequentially(
     mut client: Client,
     write: Write,

@@ -36,8 +36,8 @@ fn median(values: &[f64]) -> f64 {
     f64::midpoint(values[low], values[high])
 }
 
-/// Noise threshold. Two runs of the same binary differ by at least this much, depending on the leader and on memory
-/// layout.
+/// Relative difference below which a result is treated as noise. Even two runs of the same binary differ by at least
+/// this much, depending on which server is the leader and on memory layout.
 const NOISE_THRESHOLD: f64 = 0.02;
 
 impl Row {

@@ -20,7 +20,8 @@ const CREATE_CONCURRENCY: usize = 64;
 /// Timeout for every wait in this benchmark. It is long because the preemption workload must first schedule 20,000
 /// pods.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Interval between polls of one pod. 100 requests per second are a negligible load.
+/// Interval at which a single pod is polled. The resulting 100 requests per second are a negligible load on the
+/// servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct Cluster<'a> {

@@ -10,10 +10,10 @@ use trireme_model::kinds::{self, Kind};
 use super::workloads::{BEFORE, PRIORITY, Workload};
 use crate::process::own_cpu_nanos;
 
-/// Number of high-priority pods among the pending ones in preemption workloads, about as many as arrive in a few
-/// seconds.
+/// Number of high-priority pods among the pending pods in a preemption workload. About this many would be created
+/// during a few seconds of a run with servers.
 const PREEMPTORS: usize = 15;
-/// Upper bound on planning passes. One pass places thousands of pods, so no workload comes close.
+/// Maximum number of planning passes. One pass places thousands of pods, so no workload comes close to this limit.
 const MAX_PLANS: u64 = 1_000;
 
 /// Returns the number of pods scheduled per second of CPU time.
@@ -100,7 +100,8 @@ impl SimulatedCluster {
             Action::UpdateStatus { kind, object } => {
                 self.view.update(&kind, Change::Upsert(object))?;
             }
-            // A preemption victim gets a disruption condition and is deleted by the same plan.
+            // The patch adds a disruption condition to a preemption victim. It can be ignored, because the same plan
+            // deletes the victim.
             Action::Patch { namespace, .. } if namespace == BEFORE => {}
             Action::Delete {
                 kind,

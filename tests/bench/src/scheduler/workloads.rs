@@ -7,8 +7,8 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use trireme_model::meta;
 
-/// Namespace of the pods that are bound before timing starts. `MEASURED` holds the measured pods, and `HIGH_PRIORITY`
-/// the high-priority pods.
+/// `BEFORE` is the namespace of the pods that are bound before timing starts. `MEASURED` is the namespace of the
+/// measured pods, and `HIGH_PRIORITY` is the namespace of the high-priority pods.
 pub const BEFORE: &str = "sched-0";
 pub const MEASURED: &str = "sched-1";
 pub const HIGH_PRIORITY: &str = "sched-2";
@@ -30,7 +30,8 @@ const TARGET_FACTOR: f64 = 10.0;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
     Default,
-    /// A preemption victim: requests a large share of a node's CPU and terminates immediately.
+    /// A preemption victim. The pod requests a large share of a node's CPU, and terminates immediately when it is
+    /// deleted.
     Filling,
     Spread,
     Affinity,
@@ -116,7 +117,7 @@ fn pod(namespace: &str, number: usize, shape: Shape) -> Value {
         "spec": {
             "automountServiceAccountToken": false,
             "terminationGracePeriodSeconds": 0,
-            // The nodes send no heartbeats, so tolerate their taints.
+            // The nodes send no heartbeats and are tainted as unreachable, so the pods must tolerate these taints.
             "tolerations": [{"operator": "Exists"}],
             "containers": [{
                 "name": "pause", "image": "registry.k8s.io/pause:3.10", "ports": [{"containerPort": 80}],

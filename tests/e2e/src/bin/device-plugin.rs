@@ -1,9 +1,9 @@
 //! Device plugin for tests. It implements the kubelet device plugin protocol and runs in a pod with the kubelet
-//! directory mounted at the standard path.
+//! directory mounted at the standard path. Each allocated device is `/dev/null` under another name.
 //!
-//! Environment variables: `RESOURCE` is the extended resource name. `DEVICES` is a directory with one file per device
-//! that contains its health. `REFUSAL`, if set, is an error with which every allocation fails. Each allocated device is
-//! `/dev/null` under another name.
+//! Environment variables: `RESOURCE` is the extended resource name. `DEVICES` is a directory with one file per device,
+//! and each file contains the health of its device. If `REFUSAL` is set, every allocation fails with its value as the
+//! error message.
 
 #![forbid(unsafe_code)]
 
@@ -70,7 +70,7 @@ impl DevicePlugin for Plugin {
         tokio::spawn(async move {
             let mut last_sent = None;
             while !sender.is_closed() {
-                // A read can fail while a file is being replaced. The next poll picks it up.
+                // A read can fail while a device's health file is being replaced. The next poll reads the new file.
                 if let Ok(found) = plugin.read_devices()
                     && last_sent.as_ref() != Some(&found)
                 {
@@ -153,7 +153,8 @@ fn main() -> Result<()> {
     })
 }
 
-/// Registers and serves until the node removes the socket, which indicates an agent restart.
+/// Registers the plugin and serves requests until the node agent removes the plugin's socket. The removal indicates
+/// that the agent has restarted.
 async fn run(resource: &str, plugin: &Plugin) -> Result<()> {
     let name = format!("{}.sock", resource.replace('/', "-"));
     let socket = Path::new(DIRECTORY).join(&name);

@@ -14,7 +14,8 @@ const YAML: &str = "application/yaml";
 const JSON_PATCH: &str = "application/json-patch+json";
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
 
-/// Checks that input that would block, exhaust or crash a server is rejected with a message that states the limit.
+/// Checks that a server rejects input that would block it, exhaust its resources or crash it. The error message must
+/// state the limit that was exceeded.
 pub fn check_rejections(table: &mut CaseResults, kubectl: &Kubectl, admin: &Rest) -> Result<()> {
     let token = kubectl.ok(&["create", "token", "default"])?;
     let unprivileged = &admin.with(Credential::Token(token.trim().to_owned()));
@@ -59,7 +60,8 @@ pub fn readiness_during_expensive_requests(rest: &Rest) -> Result<()> {
     let pod =
         json!({"metadata": {"name": "costly"}, "spec": {"containers": containers}}).to_string();
     let mut attempts = Vec::new();
-    // Try up to three times: host load can delay a probe occasionally, but a blocked runtime delays it every time.
+    // Try up to three times. Host load can delay a probe occasionally, but a request that blocks the server's async
+    // runtime delays the probe every time.
     for _ in 0..3 {
         let (slowest_probe, request) =
             std::thread::scope(|scope| -> Result<(Duration, Duration)> {
@@ -93,7 +95,8 @@ pub fn readiness_during_expensive_requests(rest: &Rest) -> Result<()> {
     ))
 }
 
-/// `managedFields` nests deeper than the object itself, which must not make a stored object unreadable.
+/// Checks that every deeply nested object that the server accepts can be read back. An object's `managedFields` are
+/// nested more deeply than its own fields, and this extra depth must not make a stored object unreadable.
 pub fn deep_objects_stay_readable(kubectl: &Kubectl, rest: &Rest) -> Result<()> {
     const THINGS: &str = "/apis/example.com/v1/things";
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});

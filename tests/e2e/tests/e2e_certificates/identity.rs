@@ -173,7 +173,7 @@ stringData:
     Ok(())
 }
 
-/// Checks that a node certificate grants access only to Secrets that its pods use.
+/// Checks that a node's certificate grants access only to the Secrets that the pods on that node use.
 fn by_node_certificate(cluster: &Cluster) -> Result<()> {
     let admin = cluster.kubectl(VERSION)?;
     for secret in ["used", "other"] {
@@ -253,7 +253,7 @@ impl Issuer {
         let modulus = bytes.collect::<Result<Vec<u8>, _>>()?;
         let point = ["pkey", "-in", "ec.pem", "-pubout", "-outform", "DER"];
         let point = openssl(directory, &point, b"")?;
-        // The DER encoding ends with the two coordinates.
+        // The DER encoding of the EC public key ends with its x and y coordinates, 32 bytes each.
         let (x, y) = point[point.len() - 64..].split_at(32);
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let keys = json!({"keys": [

@@ -13,8 +13,8 @@ use e2e::{Cluster, Kubectl, eventually};
 use nix::sys::signal::Signal;
 use trireme_identity::Validity;
 
-/// Certificate lifetime in seconds. Renewal starts after two thirds of it, which leaves the rest as margin on a loaded
-/// host.
+/// Certificate lifetime in seconds. Renewal starts after two thirds of the lifetime. The last third is the time
+/// available to complete the renewal on a loaded host.
 const CERTIFICATE_TTL_SECONDS: &str = "24";
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -24,7 +24,8 @@ fn decode(field: &Value) -> Result<String> {
     Ok(String::from_utf8(bytes)?)
 }
 
-/// Writes an exec credential plugin that returns `status`. Returns a kubeconfig user that runs it by a relative path.
+/// Writes an exec credential plugin whose ExecCredential contains `status`. Returns a kubeconfig user entry that refers
+/// to the plugin by a relative path.
 fn plugin(directory: &Path, name: &str, status: Value) -> Result<Value> {
     let credential =
         json!({"apiVersion": EXEC_VERSION, "kind": "ExecCredential", "status": status});
@@ -157,8 +158,8 @@ fn check_dashboard_sends_token(kubeconfig: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Adds `other` to the kubeconfig that `trireme up` wrote for `first`, as a user might, and checks that commands follow
-/// the selected context.
+/// Adds the cluster `other` to the kubeconfig that `trireme up` wrote for the cluster `first`, as a user might. Checks
+/// that commands use the cluster of the selected context.
 pub fn check_context_selection(first: &Cluster, other: &Cluster) -> Result<()> {
     let (kubectl, path) = (first.kubectl(KUBECTL)?, first.data().join("kubeconfig"));
     let (mut config, mut added) = (admin_kubeconfig(first)?, admin_kubeconfig(other)?);

@@ -1,4 +1,4 @@
-//! RBAC rules for the operations that have no Kubernetes API.
+//! RBAC authorization of the `trireme` operator commands that have no equivalent in the Kubernetes API.
 
 use anyhow::{Result, ensure};
 use e2e::Cluster;

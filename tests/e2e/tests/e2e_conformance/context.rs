@@ -12,7 +12,8 @@ pub const IDLE: &str = "trap exit TERM; sleep 100000 & wait";
 pub struct CaseContext<'a> {
     pub wire: ApiConnection,
     pub cluster: &'a e2e::Cluster,
-    /// The case's namespace. Also used as the name of its cluster-scoped objects and as a label key on the namespace.
+    /// The name of the case's namespace. The same string is the name of the case's cluster-scoped objects, and is a
+    /// label key on the namespace.
     pub namespace: String,
     /// A busybox image with `v1` in `/etc/version`.
     pub image: &'a str,
@@ -63,7 +64,8 @@ impl CaseContext<'_> {
         json!({"name": name, "image": self.image, "command": ["/bin/sh", "-c", script]})
     }
 
-    /// Returns a pod with one idle container named `main`, overridden by `container`.
+    /// Returns a pod with one idle container named `main`. The fields in `container` override the defaults of that
+    /// container.
     pub fn pod(&self, name: &str, container: Value) -> Value {
         let container = with(self.container("main", IDLE), container);
         json!({"metadata": {"name": name}, "spec": {"terminationGracePeriodSeconds": 1, "containers": [container]}})

@@ -59,8 +59,8 @@ impl<'a> CrudTest<'a> {
         Ok(test)
     }
 
-    /// Waits until every informer receives the current object in an event of this type. Only `MODIFIED` events may
-    /// precede it.
+    /// Waits until every informer receives the current object in an event of type `expected`. Only `MODIFIED` events
+    /// may precede that event.
     fn expect_event(&mut self, expected: &str) -> Result<()> {
         let (uid, written) = (&self.current["metadata"]["uid"], revision(&self.current)?);
         for (informer, latest) in &mut self.informers {
@@ -112,7 +112,7 @@ impl<'a> CrudTest<'a> {
         self.expect_change(after, subresource, change)
     }
 
-    /// Recreates the object and patches it. `steps` is the same change as a JSON Patch.
+    /// Recreates the object and patches it with `change`. `steps` expresses the same change in JSON Patch format.
     fn patch(
         &mut self,
         subresource: &str,
@@ -194,7 +194,7 @@ fn claim_spec() -> Value {
     json!({"devices": {"requests": [{"name": "one", "exactly": {"deviceClassName": "absent.example.com"}}]}})
 }
 
-/// Returns a label change, because the spec of a claim is immutable.
+/// Returns a patch that changes a label. The tests change a label because the spec of a claim is immutable.
 fn label() -> Value {
     json!({"metadata": {"labels": {LABEL: "changed"}}})
 }

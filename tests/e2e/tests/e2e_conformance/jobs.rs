@@ -49,14 +49,15 @@ fn jobs<'a>(context: &'a CaseContext) -> Objects<'a> {
     context.namespaced("batch/v1", "Job")
 }
 
-/// Returns an indexed Job with parallelism 2, overridden by `spec`.
+/// Returns an Indexed Job with parallelism 2. The fields in `spec` override these defaults.
 fn job(context: &CaseContext, script: &str, spec: Value) -> Value {
     let pod = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "containers": [context.container("main", script)]});
     let defaults = json!({"parallelism": 2, "completionMode": "Indexed", "manualSelector": false, "template": {"spec": pod}});
     json!({"metadata": {"name": "work"}, "spec": with(defaults, spec)})
 }
 
-/// Pins a Job's pods to one node and mounts a host directory at `/notes` that outlives them.
+/// Pins a Job's pods to one node, and mounts a host directory at `/notes`. The contents of the directory outlive the
+/// pods.
 fn with_shared_directory(context: &CaseContext, mut job: Value) -> Value {
     let folder = context.cluster.scratch().join(&context.namespace);
     let pod = &mut job["spec"]["template"]["spec"];
@@ -181,8 +182,8 @@ fn succeeded_indexes_rule(context: &CaseContext) -> Result<()> {
     check_succeeds_with_first_index(context, json!({"succeededIndexes": "0"}), 6)
 }
 
-/// Checks that the Job succeeds by `rule` once index 0 has succeeded. Index 1 keeps failing and occupies its slot, so
-/// no later index starts before then.
+/// Checks that the success policy `rule` makes the Job succeed once index 0 has succeeded. Index 1 keeps failing and so
+/// keeps one of the two parallel slots occupied. No higher index can therefore start before index 0 has succeeded.
 fn check_succeeds_with_first_index(
     context: &CaseContext,
     rule: Value,

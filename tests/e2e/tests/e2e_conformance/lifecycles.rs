@@ -14,7 +14,8 @@ pub const CASES: &[Case] = &[
     ("ConfigMap should update ConfigMap successfully", config_map),
 ];
 
-/// Adds a label by patch and checks that a list finds the object by it. Returns the selector.
+/// Adds a label with a patch, and checks that a list request with the matching label selector finds the object. Returns
+/// the selector.
 pub fn label_by_patch(objects: &Objects, created: &Value, media_type: &str) -> Result<String> {
     let name = name(created);
     expect_fields(
@@ -49,7 +50,8 @@ pub fn remove(objects: &Objects, name_or_query: &str, selector: &str) -> Result<
     })
 }
 
-/// Patches one object and deletes it by name, then updates a second one and deletes it as a collection.
+/// Patches one object and deletes it by name. Then updates a second object and deletes it with a DeleteCollection
+/// request.
 pub fn run_lifecycle(
     objects: &Objects,
     object: &dyn Fn(&str) -> Value,

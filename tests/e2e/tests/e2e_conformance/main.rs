@@ -1,9 +1,9 @@
-//! Kubernetes conformance requirements added between 1.28 and 1.36. There is one case, under the upstream title, for
-//! each test that is new since 1.28 or is known to have changed.
+//! Kubernetes conformance requirements added between 1.28 and 1.36. Each upstream conformance test that is new since
+//! 1.28, or is known to have changed, has one case here with the same title.
 //!
-//! Requests are encoded as client-go does: protobuf for built-in kinds and JSON otherwise. All cases share one cluster
-//! and run concurrently, each in its own namespace. `TRIREME_CASES=text` runs only the cases whose titles contain the
-//! text.
+//! Requests are encoded as client-go encodes them: protobuf for built-in kinds and JSON otherwise. All cases share one
+//! cluster and run concurrently, each in its own namespace. `TRIREME_CASES=text` runs only the cases whose titles
+//! contain the text.
 
 mod accounts;
 mod context;
@@ -33,7 +33,8 @@ use context::CaseContext;
 use wire::ApiConnection;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// Number of concurrent cases. They mostly wait, but more would starve node heartbeats of CPU.
+/// Number of cases that run concurrently. The cases spend most of their time waiting, but running more of them would
+/// leave too little CPU for node heartbeats.
 const CONCURRENCY: usize = 16;
 
 /// The upstream title of a case and the function that tests it.

@@ -69,8 +69,8 @@ pub fn service(context: &CaseContext, name: &str, spec: Value) -> Result<Value> 
 /// A Service name and the pods and ports that it must route to.
 type ServiceTargets = (&'static str, Vec<(Value, u16)>);
 
-/// Creates two pods that use the same name for different ports, one Service with a numeric target port, and one with
-/// the named port.
+/// Creates two pods that use the same port name for different port numbers. Also creates two Services: one selects its
+/// target port by number, and the other by that name.
 fn numbered_and_named(context: &CaseContext) -> Result<[ServiceTargets; 2]> {
     let pods = [
         ("one", json!([{"name": "web", "containerPort": 3000}])),
@@ -199,7 +199,7 @@ fn endpoints_without_pods(context: &CaseContext) -> Result<()> {
     context.core("Endpoints").wait_for_deletion("empty")
 }
 
-/// Tests manually managed Endpoints. They have no Service, so no traffic is sent to their addresses.
+/// Tests manually managed Endpoints objects. No Service has the same name, so no traffic is sent to their addresses.
 fn manual_endpoints(context: &CaseContext) -> Result<()> {
     let (endpoints, selector) = (context.core("Endpoints"), "kept=by-hand");
     let subsets = |address: &str, name: &str, port: u16| json!({"subsets": [{"addresses": [{"ip": address}], "ports": [{"name": name, "port": port}]}]});

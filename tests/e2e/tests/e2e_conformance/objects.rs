@@ -53,7 +53,8 @@ impl<'a> Objects<'a> {
         }
     }
 
-    /// Returns the request path. `rest` is a name with an optional subresource and query, only a query, or empty.
+    /// Returns the request path. `rest` is one of the following: an object name with an optional subresource and query,
+    /// a query alone, or an empty string.
     pub fn path(&self, rest: &str) -> String {
         let root = if self.api_version == "v1" {
             "api"
@@ -204,8 +205,8 @@ impl<'a> Objects<'a> {
         self.watch(&format!("{query}&resourceVersion={after}"))
     }
 
-    /// Starts a streaming list (`sendInitialEvents`) as informers do. No object may match yet, so the first event must
-    /// be the bookmark.
+    /// Starts a streaming list (`sendInitialEvents`), as informers do. The query must not match any object yet, so the
+    /// first event must be the bookmark that ends the initial events.
     pub fn streaming_list(&self, query: &str) -> Result<StreamingResponse> {
         let mut watch = self.watch(&format!(
             "{query}&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan&sendInitialEvents=true&timeout=7m0s&timeoutSeconds=420"
@@ -238,7 +239,8 @@ pub fn next_event(watch: &mut StreamingResponse) -> Result<(String, Value)> {
     }
 }
 
-/// Reads a watch until an event of this type with these fields. Only `MODIFIED` events may precede it.
+/// Reads a watch until an event of type `expected` arrives whose object contains `fields`. Only `MODIFIED` events may
+/// precede that event.
 pub fn expect_event(
     watch: &mut StreamingResponse,
     expected: &str,

@@ -39,8 +39,8 @@ pub const CASES: &[Case] = &[
 
 const FLOWCONTROL: &str = "flowcontrol.apiserver.k8s.io/v1";
 
-/// Runs the API operations on three objects. `specs` holds the initial spec, a patch and an update for one of them.
-/// `extra_checks` runs on that object before all are deleted.
+/// Runs the API operations on three objects. `specs` holds the initial spec, followed by a patch and an update that are
+/// applied to one of the objects. `extra_checks` runs on that object before all three objects are deleted.
 fn run_operations(
     context: &CaseContext,
     objects: &Objects,
@@ -77,7 +77,8 @@ fn no_status(_: &Objects, _: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Reads the status subresource, then adds custom conditions with `fields` by patch and by update.
+/// Reads the status subresource. Then adds custom conditions that contain `fields`, once with a patch and once with an
+/// update.
 fn status(objects: &Objects, created: &Value, fields: &Value) -> Result<()> {
     crate::discovery::expect_in_discovery(objects, &["/status"])?;
     let path = format!("{}/status", name(created));

@@ -65,7 +65,7 @@ fn expect_generation(context: &CaseContext, generation: u32) -> Result<()> {
 fn generations(context: &CaseContext) -> Result<()> {
     let first = json!({"spec": {"initContainers": [{"name": "first", "image": context.image}]}});
     context.start(with(context.pod("counted", json!({})), first))?;
-    // These replace the default tolerations that admission added.
+    // These tolerations replace the default tolerations that admission added to the pod.
     let tolerations =
         json!([{"key": "paint", "operator": "Equal", "value": "wet", "effect": "NoSchedule"}]);
     let changes: [(u32, &dyn Fn(&mut Value)); 7] = [
@@ -187,7 +187,8 @@ fn preempted(context: &CaseContext) -> Result<()> {
     let mut watch = pods.watch("?fieldSelector=metadata.name%3Dlow")?;
     expect_event(&mut watch, "ADDED", &json!({}))?;
     pods.create(pod("high", 1000)?)?;
-    // The condition must be present from the start of deletion until the pod terminates.
+    // The `DisruptionTarget` condition must be present from the start of the victim pod's deletion until the pod
+    // terminates.
     let disruption =
         json!({"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"});
     loop {

@@ -80,7 +80,7 @@ fn try_create(context: &CaseContext, kind: &str, replicas: u32) -> Result<Value>
     Ok(created)
 }
 
-/// Checks that the policy rejects a Deployment with one replica and accepts one with `accepted` replicas.
+/// Checks that the policy rejects a Deployment with one replica, and accepts a Deployment with `accepted` replicas.
 fn check_validation(context: &CaseContext, policy: Value, accepted: u32) -> Result<()> {
     create_policy(
         context,
@@ -95,7 +95,8 @@ fn check_validation(context: &CaseContext, policy: Value, accepted: u32) -> Resu
     try_create(context, "ReplicaSet", 1).map(drop)
 }
 
-/// The message expression fails because it adds a number to a string. The request must still be denied.
+/// Tests a policy whose `messageExpression` cannot be evaluated, because it adds a number to a string. A request that
+/// fails the validation must still be denied.
 fn validated(context: &CaseContext) -> Result<()> {
     let validations = json!([
         {"expression": "object.spec.replicas > 1", "messageExpression": "'too few: ' + object.spec.replicas"},
@@ -119,7 +120,8 @@ fn mutated(context: &CaseContext, mutation: Value, expected: &Value) -> Result<(
         json!({"reinvocationPolicy": "Never", "mutations": [mutation]}),
         json!({}),
     )?;
-    // A rejection fails the case immediately. Only wait for a policy that has not taken effect yet.
+    // If the request is rejected, fail the case immediately. Retry only if the Deployment was created without the
+    // expected mutation, which means that the policy has not taken effect yet.
     wait_until(
         "the policy takes effect",
         &|| match try_create(context, "Deployment", 1) {

@@ -36,8 +36,8 @@ pub const CASES: &[Case] = &[
 ];
 
 const POD: &str = "sized";
-/// Script that prints the cgroup version, memory limit, CPU quota and CPU weight, one per line. Any cgroup2 mount is
-/// taken to mean a pure v2 hierarchy.
+/// Script that prints the cgroup version, memory limit, CPU quota and CPU weight, one per line. If the script finds any
+/// cgroup2 mount, it assumes that the hierarchy is pure cgroup v2.
 const READ_CGROUPS: &str = "cd /sys/fs/cgroup; if busybox mount -t cgroup2 | busybox grep -q /sys/fs/cgroup; then echo 2; cat memory.max cpu.max cpu.weight; \
     else echo 1; cat memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us cpu/cpu.shares; fi";
 
@@ -77,7 +77,8 @@ impl Size {
         let cpu_matches = if version == "1" {
             quota == quota_us.as_deref().unwrap_or("-1") && weight == shares.to_string()
         } else {
-            // Runtimes use one of two formulas to convert shares to weights.
+            // Container runtimes convert cgroup v1 CPU shares to a cgroup v2 CPU weight with one of two formulas.
+            // Accept the result of either formula.
             let log = (shares as f64).log2();
             let curved = 10_f64
                 .powf((log * log + 125.0 * log) / 612.0 - 7.0 / 34.0)
@@ -198,7 +199,8 @@ fn resize(context: &CaseContext, sizes: &[Size]) -> Result<()> {
     wait_for_resize(context, &patched, sizes)
 }
 
-/// Starts a pod with the first sizes and resizes it through the others.
+/// Starts a pod with the container sizes of the first step, and then resizes the pod to the sizes of each following
+/// step.
 fn resize_through(context: &CaseContext, steps: &[&[Size]]) -> Result<()> {
     start(context, steps[0])?;
     for (number, sizes) in steps.iter().enumerate().skip(1) {

@@ -47,10 +47,11 @@ pub const CASES: &[Case] = &[
     ),
 ];
 
-/// Number of requests in a session affinity check. If they all reach the same one of three pods, that is very unlikely
-/// to be chance.
+/// Number of requests in a session affinity check. With three backend pods, this many requests are very unlikely to all
+/// reach the same pod by chance.
 const CONSECUTIVE_REQUESTS: usize = 16;
-/// Time after which a datagram counts as lost. If it was only late, the next poll corrects the result.
+/// Time after which a datagram counts as lost. If the datagram was only delayed, the check is repeated at the next poll
+/// and can then succeed.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns a pod that serves its name and the port number over HTTP on each port.
@@ -259,7 +260,7 @@ fn one_port(context: &CaseContext) -> Result<()> {
     )
 }
 
-/// Tests named target ports, where each pod has only one of them.
+/// Tests a Service with two named target ports, where each pod defines only one of the two port names.
 fn named_ports(context: &CaseContext) -> Result<()> {
     let ports = json!([{"name": "a", "port": 80, "targetPort": "left"}, {"name": "b", "port": 81, "targetPort": "right"}]);
     add_and_remove_pods(

@@ -1,8 +1,8 @@
 //! The upstream CSI hostpath driver with its sidecars, installed from its own manifests.
 //!
-//! These files are not in the repository. They are read from `shared/csi` next to the checkout, or from
-//! `TRIREME_CSI_SOURCES`. That directory has the binaries in `bin`, named after their images, and the upstream
-//! repositories with the manifests. The test reports any missing file.
+//! The binaries and manifests are not in this repository. They are read from `shared/csi` next to the checkout, or from
+//! `TRIREME_CSI_SOURCES`. That directory contains the upstream repositories with the manifests, and a `bin` directory
+//! in which each binary is named after its container image. The test reports any missing file.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -121,7 +121,8 @@ spec:
     - {name: cloned, persistentVolumeClaim: {claimName: cloned}}
     - {name: raw, persistentVolumeClaim: {claimName: raw}}
 "#;
-/// Timeout for the sidecars, which retry only once a minute if they start too early.
+/// Timeout for steps that depend on the CSI sidecars. It is long because a sidecar that starts too early retries only
+/// once a minute.
 const SIDECAR_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Returns the source directory. If a file is missing, reports that and returns `None`.
@@ -206,7 +207,8 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
             }
         }
         let list = json!({"apiVersion": "v1", "kind": "List", "items": all}).to_string();
-        // Retry, because the VolumeSnapshotClass CRD was created just before.
+        // Retry, because the manifest may contain a VolumeSnapshotClass, whose CRD was only just created and may not be
+        // served yet.
         eventually(manifest, TIMEOUT, || kubectl.apply(&list))?;
     }
     eventually("the driver is registered", SIDECAR_TIMEOUT, || {

@@ -1,7 +1,8 @@
 //! CSI drivers, deployed with standard Kubernetes manifests and called over the CSI protocol.
 //!
-//! The test driver always runs, and the test plays the role of its controller sidecars with kubectl. `hostpath` repeats
-//! the checks with the upstream hostpath driver and real sidecars, if they are available.
+//! The checks with the test driver always run. The test itself uses kubectl to play the role of that driver's
+//! controller sidecars. The `hostpath` module repeats the checks with the upstream hostpath driver and the real
+//! sidecars, if their binaries are available.
 
 mod data_sources;
 mod hostpath;
@@ -281,7 +282,8 @@ impl Fixture {
     }
 
     fn check_agent_restart(&self, node: &str) -> Result<()> {
-        // Simulate an earlier node ID. CSINode entries are immutable, so remove the entry first.
+        // Simulate a CSINode entry that still has the node ID from an earlier driver registration. CSINode entries are
+        // immutable, so remove the current entry before adding the outdated entry.
         let drivers =
             || anyhow::Ok(self.kubectl.json(&["get", "csinode", node])?["spec"]["drivers"].take());
         let output = drivers()?;

@@ -75,7 +75,7 @@ fn check_all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
     let error = new.fails(&["get", "stars", "--as=jane"])?;
     expect_contains(&error, &["cannot list resource \"stars\""])?;
 
-    // Without the extension server, only its own group becomes unavailable.
+    // When the extension server is down, only the API group that it serves becomes unavailable.
     drop(server);
     let error = new.fails(&[
         "get",

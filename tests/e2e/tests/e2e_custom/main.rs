@@ -286,8 +286,8 @@ fn check_columns_and_apply(kubectl: &Kubectl) -> Result<()> {
         "{found}"
     );
     ensure!(chosen("other")?.is_empty());
-    // Each field manager owns its own DNS names. `issuerRef` is atomic, so it is applied in full, including its
-    // defaulted field.
+    // Each field manager owns only the DNS names that it applied. `issuerRef` is an atomic field, so it must be applied
+    // in full, including the `kind` that was defaulted.
     let applied = CERTIFICATE
         .replace("web.example.com", "c.example.com")
         .replace("{name: own}", "{name: own, kind: Issuer}");
@@ -426,7 +426,8 @@ fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
         "requests are classified into the priority level",
         TIMEOUT,
         || {
-            // The account has no permissions, but authorization runs after the request is dispatched.
+            // The service account has no permissions, so the request fails. It still counts as dispatched, because
+            // authorization runs after API Priority and Fairness dispatches the request.
             kubectl.fails(&["get", "nodes", "--as=system:serviceaccount:crawler:one"])?;
             let metrics = kubectl.ok(&["get", "--raw", "/metrics"])?;
             let count = metrics
@@ -491,7 +492,7 @@ fn measure_many_crds(cluster: &Cluster) -> Result<()> {
         let group = kubectl.ok(&["get", "--raw", "/apis/certs.example.com/v1"])?;
         let group: Value = serde_json::from_str(&group)?;
         let count = group["resources"].as_array().map_or(0, Vec::len);
-        // Each CRD also has a status subresource.
+        // Discovery lists two resources for each CRD: the resource itself and its status subresource.
         ensure!(count == 2 * CRD_COUNT, "{count} resources");
         Ok(())
     })?;

@@ -2,8 +2,8 @@
 //! PyPI's `kubernetes-validate`, and the manifests of well-known operators. The scripts in `tests/apiserver-parity`
 //! define the comparisons.
 //!
-//! The Kubernetes binaries and operator repositories are not part of this repository. A test reports it if its inputs
-//! are missing.
+//! The Kubernetes binaries and operator repositories are not part of this repository. If the files that a test needs
+//! are missing, the test reports that it is skipped.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -95,8 +95,9 @@ fn three_operators_install_unmodified() -> Result<()> {
     }
 }
 
-/// Runs the TTL controller of kube-controller-manager, which uses client-go's protobuf encoding. It acquires a Lease,
-/// lists and watches nodes, and sets a cache TTL annotation that no built-in controller sets.
+/// Runs the TTL controller of kube-controller-manager, which uses client-go's protobuf encoding. The controller
+/// acquires a Lease, lists and watches nodes, and sets a cache TTL annotation on them. None of Trireme's built-in
+/// controllers sets that annotation.
 #[test]
 #[ignore = "needs the Kubernetes binaries; scripts/test.sh long runs it"]
 fn client_go_controller_reconciles() -> Result<()> {

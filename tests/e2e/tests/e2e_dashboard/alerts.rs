@@ -1,5 +1,5 @@
-//! Tests the alert rules with promtool: none fires for a healthy cluster, and each failure scenario fires only its own
-//! alert.
+//! Tests the alert rules with promtool. No alert fires for a healthy cluster, and each failure scenario fires only its
+//! own alert.
 
 use std::collections::BTreeMap;
 use std::process::Command;

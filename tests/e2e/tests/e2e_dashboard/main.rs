@@ -59,7 +59,8 @@ impl Shop {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Deploys the shop and two users. Ann may view it and exec into its pods; Bob may only list pods.
+    /// Deploys the sample shop and creates two users. Ann may view the shop's resources and exec into its pods. Bob may
+    /// only list pods.
     fn deploy(&self) -> Result<()> {
         let context = self.cluster.scratch().join("box");
         std::fs::create_dir(&context)?;
@@ -122,8 +123,9 @@ fn test_dir() -> &'static Path {
     Path::new("tests/e2e_dashboard")
 }
 
-/// Reserves the low cluster IDs in this network namespace. A cluster takes the first ID whose addresses are free and
-/// names its cgroups after it. Cgroups are host-wide, so the ID must differ from those of other tests.
+/// Makes the low cluster IDs unavailable in this network namespace by occupying their IP addresses. A cluster takes the
+/// first ID whose addresses are free, and names its cgroups after that ID. Cgroups are shared across the host, so this
+/// cluster's ID must differ from the IDs that other tests' clusters use.
 fn reserve_low_cluster_ids() -> Result<()> {
     let script = "seq -f 'address add 10.89.%g.1/32 dev lo' 199 | ip -batch -";
     let status = Command::new("sh").args(["-c", script]).status()?;

@@ -203,8 +203,8 @@ fn expressions(value: &Value) -> Vec<&str> {
     }
 }
 
-/// Returns the series and label names that contain an underscore, as all series names do. Excludes functions and
-/// variables.
+/// Returns the series names and label names in `text` that contain an underscore. Every series name contains an
+/// underscore. Function names and Grafana variables are excluded.
 fn names(text: &str) -> impl Iterator<Item = &str> {
     let is_separator = |letter: char| !letter.is_alphanumeric() && !"_$".contains(letter);
     let expected = text.split_inclusive(is_separator);

@@ -99,8 +99,8 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
         ensure!(output == format!("{cards} /card/hooked 0 44\n"), "{output}");
     }
 
-    // Restart the agent and the driver. The claim is unprepared with its last pod, which is not removed until that
-    // succeeds.
+    // Restart the node agent and the DRA driver. The claim must be unprepared when the last pod that uses it is
+    // deleted. That pod is not removed until the claim has been unprepared successfully.
     drop(serving);
     let newer = Driver {
         version: "v1",
@@ -130,7 +130,7 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
     kubectl.ok(&["delete", "pod", "next"])?;
     ensure!(prepared() == 0);
     kubectl.ok(&["get", "resourceslice", "cards"])?;
-    // Unregister as a driver does on graceful shutdown.
+    // Unregister the driver by removing its socket, as a real driver does on graceful shutdown.
     Ok(std::fs::remove_file(data.join("plugins_registry/v1.sock"))?)
 }
 

@@ -1,5 +1,5 @@
-//! Device plugins and DRA. A plugin runs as a standard DaemonSet with the kubelet directory mounted, and pods receive
-//! real device nodes from it.
+//! Device plugins and Dynamic Resource Allocation (DRA). A device plugin runs as a standard DaemonSet with the kubelet
+//! directory mounted, and provides real device nodes to pods.
 
 mod claims;
 mod driver;
@@ -169,7 +169,8 @@ fn check_allocation(kubectl: &Kubectl, image: &str) -> Result<()> {
     ensure!(device == "a" || device == "b", "{device:?}");
     let script = format!("ls -l /dev/given-{device}; ls /given; echo x > /dev/given-{device}");
     let output = kubectl.ok(&["exec", "first", "--", "sh", "-c", &script])?;
-    // Expect the device numbers of `/dev/null`, and this node's plugin sockets in the mount.
+    // The output must show the device numbers of `/dev/null` (1, 3), and this node's plugin sockets in the directory
+    // that the plugin mounted into the container.
     ensure!(
         output.starts_with("crw") && output.contains("1,   3"),
         "{output}"
@@ -242,7 +243,7 @@ fn check_device_health(kubectl: &Kubectl, devices: &DeviceFiles) -> Result<()> {
 
 /// Checks that pods whose devices cannot be allocated fail with the kubelet's messages.
 fn check_admission_failures(kubectl: &Kubectl, image: &str, devices: &DeviceFiles) -> Result<()> {
-    // Bypass the scheduler, which would leave the pod pending.
+    // Set `nodeName` to bypass the scheduler, which would leave the pod pending.
     let bound = format!("  nodeName: {NODE}\n");
     kubectl.apply(&pod("greedy", image, "null", 5, &bound))?;
     let error_env = "            - {name: REFUSAL, value: the dongle is asleep}\n";

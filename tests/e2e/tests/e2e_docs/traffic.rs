@@ -1,8 +1,8 @@
 //! Runs the examples of the mesh traffic management pages on one cluster.
 //!
-//! Every `sh` block of a page is executed, in order. If the next block is a `text` block, it is the expected output, and
-//! the commands are repeated until they print it, because proxies receive configuration asynchronously. In expected
-//! output, `~N` stands for a random count near N.
+//! Every `sh` block of a page is executed, in order. If a `text` block follows an `sh` block, it contains the expected
+//! output. The commands are then repeated until they print that output, because proxies receive configuration
+//! asynchronously. In expected output, `~N` stands for a random count near N.
 
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
@@ -24,8 +24,8 @@ const PAGES: [&str; 6] = [
 /// Timeout for one example to show its effect, allowing for a heavily loaded host.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(60);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-/// Longest delay between attempts. It lets the token buckets of the rate limiting example refill after a failed
-/// attempt.
+/// Longest delay between attempts. The delay is long enough for the token buckets of the rate limiting example to
+/// refill after a failed attempt.
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
 
 /// A shell like that of a user who follows the manual: it runs in the repository's root directory, with `kubectl` and

@@ -11,7 +11,7 @@ const DEFAULT: &str = "trireme-default (enforce)";
 pub fn check_all(fixture: &Fixture) -> Result<()> {
     default_profile(fixture)?;
     localhost_profile(fixture)?;
-    // Unload the default profile, as a reload of the host's profiles can.
+    // Unload the default profile, which can also happen when the host's AppArmor profiles are reloaded.
     fixture.delete(&["--all"])?;
     fixture
         .machine
@@ -67,7 +67,7 @@ fn localhost_profile(fixture: &Fixture) -> Result<()> {
     fixture.wait_until_ready("named")?;
     fixture.expect_confinement("named", "no-closed (enforce)")?;
     fixture.expect_failure("named", "echo x > /tmp/closed", DENIED)?;
-    // The container's main process was denied too.
+    // AppArmor also denied access to the container's main process, not only to `exec` processes.
     fixture.expect_output("named", "echo x > /tmp/open; ls /tmp", "open")?;
     let log = fixture.kubectl.ok(&["logs", "named"])?;
     ensure!(log.contains(DENIED), "{log}");

@@ -88,8 +88,8 @@ impl Fixture {
             .map(drop)
     }
 
-    /// Creates a pod from `spec`. It gets one container if it lists none, and containers sleep unless they set a
-    /// command.
+    /// Creates a pod from `spec`. If `spec` lists no containers, one container is added. A container without a command
+    /// just sleeps.
     pub fn create(&self, name: &str, mut spec: Value) -> Result<()> {
         if spec["containers"].is_null() {
             spec["containers"] = json!([{}]);

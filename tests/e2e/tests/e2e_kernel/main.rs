@@ -1,5 +1,5 @@
 //! Features that need a distribution kernel: AppArmor, SELinux, NFS and pure cgroup v2. Debian's kernel runs in an
-//! emulator as the only node of a cluster whose server runs outside it.
+//! emulated machine, which is the cluster's only node. The cluster's server runs outside the emulator.
 
 mod apparmor;
 mod cgroups;
@@ -37,7 +37,8 @@ fn with_selinux() -> Result<()> {
     )
 }
 
-/// Boots a node and runs each part on it. Booting is slow, so the remaining parts still run after a failure.
+/// Boots an emulated node and runs each part of the test on it. If a part fails, the remaining parts still run, because
+/// booting the node again for another test run would be slow.
 fn run_on_emulated_node(kernel_args: &str, setup_script: &str, parts: &[Part]) -> Result<()> {
     let fetched = machine::fetch()?;
     e2e::isolation::in_private_network(|| {

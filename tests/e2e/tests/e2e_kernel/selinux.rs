@@ -39,8 +39,8 @@ END"
     fixture.machine.run(&script).map(drop)
 }
 
-/// Tests a policy without container types, like Debian 12's. Pods run with the node's label unless they request
-/// another.
+/// Tests an SELinux policy that defines no types for containers, like the policy of Debian 12. Pods then run with the
+/// node's SELinux label, unless they request a different label.
 fn without_types_for_containers(fixture: &Fixture) -> Result<()> {
     write_container_contexts(fixture, "absent_t")?;
     fixture.start("plain", json!({}))?;
@@ -75,8 +75,8 @@ fn set_word(fixture: &Fixture, word: &str) -> Result<()> {
     fixture.apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": {"word": word}}))
 }
 
-/// Checks that pods without SELinux options each get their own level. Returns the level of the first pod, whose `/disk`
-/// other pods mount at `/theirs`.
+/// Checks that each pod without SELinux options gets its own SELinux level. Returns the level of the first pod. Other
+/// pods mount that pod's `/disk` volume at `/theirs`.
 fn distinct_levels(fixture: &Fixture) -> Result<String> {
     set_word(fixture, "first")?;
     fixture.machine.run("mkdir /host; echo host > /host/file")?;

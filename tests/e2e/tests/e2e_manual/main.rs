@@ -36,7 +36,8 @@ impl ManualRunner {
         for machine in &block.machines {
             let address = self.rack.address(machine)?;
             let mut script = block.script.replace("TOKEN", &self.token);
-            // Replace only `--address`, because the other machines still join at the first server's address.
+            // Replace the first machine's address only in the `--address` flag. Elsewhere in the command it must stay,
+            // because the other machines join the cluster at the first server's address.
             if address != first {
                 script = script.replace(
                     &format!("--address {first}"),

@@ -50,8 +50,8 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
         .map(drop)
 }
 
-/// Checks that without `stdinOnce`, as with `kubectl run --leave-stdin-open`, EOF from one client does not close the
-/// container's stdin.
+/// Checks that EOF from one attached client does not close the container's stdin if `stdinOnce` is not set. `kubectl
+/// run --leave-stdin-open` creates such a container.
 fn input_stays_open(cluster: &Cluster) -> Result<()> {
     let mut all = String::new();
     for version in e2e::kubectl::VERSIONS {
@@ -106,7 +106,7 @@ fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let text = kubectl.fails(&create_conflicting)?;
     ensure!(text.contains("already allocated"), "{text}");
 
-    // Assign the Service to another proxy, so that the node stops serving it.
+    // Label the Service as handled by a different service proxy, so that the node stops serving it.
     kubectl.ok(&[
         "label",
         "service",

@@ -132,7 +132,7 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
     ))?;
     wait_until_ready(kubectl, "mirrored")?;
 
-    // Without the pull Secret, the pod reports the registry's error. With it, the pod runs.
+    // Without the image pull Secret, the pod reports the registry's error. With the Secret, the pod runs.
     kubectl.apply(&pod("denied", private, "sleep 1000", ""))?;
     eventually("the unauthorized pull is reported", TIMEOUT, || {
         let status = status_column(kubectl, "denied")?;
@@ -669,7 +669,8 @@ fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let mut stdout = follow.stdout.take().context("kubectl has no stdout pipe")?;
-    // The first byte of the log shows that the trap is set and that the log is being followed.
+    // Wait for the first byte of the log. It shows that the container has installed its SIGTERM trap, and that `kubectl
+    // logs` is following the log.
     std::io::Read::read_exact(&mut stdout, &mut [0])?;
     kubectl.ok(&["delete", "pod", "polite"])?;
     let text = std::io::read_to_string(stdout)?;

@@ -116,7 +116,8 @@ fn wait_until_applied(kubectl: &Kubectl, cpu: &str, quota_us: &str) -> Result<()
     .map(drop)
 }
 
-/// Resizes without a restart: by patch, by `kubectl edit`, and with a kubectl that predates the subresource.
+/// Resizes a container in place in three ways: with a patch, with `kubectl edit`, and with a kubectl version that
+/// predates the `resize` subresource.
 fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let before = status(kubectl, "main")?;
     ensure!(quota(&before)? == "20000", "{}", quota(&before)?);
@@ -202,7 +203,8 @@ fn below_usage(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Tests an infeasible resize (above node capacity) and a deferred one (above free capacity).
+/// Tests an infeasible resize, which exceeds the node's total capacity, and a deferred resize, which exceeds only the
+/// node's free capacity.
 fn insufficient_capacity(kubectl: &Kubectl) -> Result<()> {
     let pending = |reason: &str, expected: &str| {
         eventually(reason, TIMEOUT, || {

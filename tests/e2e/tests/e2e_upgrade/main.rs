@@ -23,8 +23,9 @@ fn scratch() -> Result<tempfile::TempDir> {
     Ok(builder.prefix("trireme-e2e-").tempdir_in("/var/tmp")?)
 }
 
-/// Opens a store that a release recorded with the current binary, then with the released binary, then with the current
-/// binary again. Each must find all objects, including those that the others wrote.
+/// Takes a store that was recorded by a release, and opens it three times: with the current binary, with the released
+/// binary, and with the current binary again. Each binary must find all objects, including the objects that were
+/// written in the earlier steps.
 #[test]
 fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
     for commit in [FIRST, LATEST] {
@@ -40,7 +41,8 @@ fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
         if let Some(released) = release::program(commit, scratch.path(), check_name)? {
             binaries.extend([(commit, released), ("current", trireme()?)]);
         }
-        // The store has fixed machine addresses, which other clusters on this host may be using.
+        // Use a private network. The recorded store contains fixed IP addresses for its machines, and other clusters on
+        // this host may be using those addresses.
         isolation::in_private_network(move || {
             recorded::open(commit, Cluster::unstarted(scratch), stored, &binaries)
         })?;
@@ -59,9 +61,9 @@ fn recorded_backup_restores_completely() -> Result<()> {
     isolation::in_private_network(|| recorded::restore(&backup, stored, scratch.path()))
 }
 
-/// Servers of both versions form one cluster. They are upgraded one at a time in every order, and rolled back, while
-/// clients write and watch. A node agent of either version works with servers of the other, and its pods are never
-/// restarted.
+/// Servers of the released version and the current version form one cluster. They are upgraded one at a time in every
+/// order, and rolled back, while clients write and watch. A node agent of either version works with servers of the
+/// other version, and its pods are never restarted.
 #[test]
 fn rolling_upgrade_and_rollback_in_every_order() -> Result<()> {
     let check_name =
@@ -83,7 +85,8 @@ fn rolling_upgrade_and_rollback_from_latest_release() -> Result<()> {
     MixedCluster::run(LATEST, check_name, &size, rolling::in_every_order)
 }
 
-/// A server that is behind the compacted log receives a snapshot from a server of the other version.
+/// A server that needs log entries that have already been compacted receives a snapshot from a server of the other
+/// version.
 #[test]
 #[ignore = "writes half a gigabyte; scripts/test.sh long runs it"]
 fn snapshots_install_across_versions() -> Result<()> {

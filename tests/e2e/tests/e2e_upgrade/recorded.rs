@@ -1,4 +1,4 @@
-//! Opens a store recorded by a release with a sequence of binaries, and restores a recorded backup.
+//! Opens a recorded store of an earlier release with several binaries in turn, and restores a recorded backup.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use e2e::{Cluster, Kubectl, eventually};
 
 use crate::{KUBECTL, TIMEOUT};
 
-/// Opens the store with each binary in turn. Each verifies all objects, then creates, updates and deletes some.
+/// Opens the store with each binary in turn. With each binary, verifies all objects, and then creates, updates and
+/// deletes some objects.
 pub fn open(
     commit: &str,
     mut cluster: Cluster,
@@ -97,7 +98,8 @@ fn change(kubectl: &Kubectl, round: usize, expected: &mut BTreeSet<StoredObject>
             "{annotated}"
         );
     }
-    // Delete a recorded ConfigMap if the recorded store has a spare one, and otherwise the oldest one created above.
+    // Delete a ConfigMap from the recorded store if it has a spare ConfigMap. Otherwise, delete the oldest ConfigMap
+    // that this test created.
     let with_prefix = |prefix| expected.iter().find(|it| it.name.starts_with(prefix));
     let oldest = with_prefix("kept-1").or_else(|| with_prefix("fresh-"));
     let oldest = oldest.context("no ConfigMap to delete")?.clone();

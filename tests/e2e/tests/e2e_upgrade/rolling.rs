@@ -31,8 +31,9 @@ const WRITE_PAUSE: Duration = Duration::from_millis(5);
 const MAX_MEDIAN_STALL: Duration = Duration::from_secs(1);
 /// Limit for the longest write stall: a few elections on a loaded host.
 const MAX_STALL: Duration = Duration::from_secs(5);
-/// Extra write stall allowed when a released server is stopped. On SIGTERM it immediately stops receiving from its
-/// peers, so its in-flight writes wait for this whole drain period.
+/// Additional write stall that is allowed when a server of the released version is stopped. On SIGTERM, such a server
+/// immediately stops receiving messages from its peers. Its in-flight writes then cannot complete, and wait until its
+/// whole drain period is over.
 const RELEASED_DRAIN: Duration = Duration::from_secs(3);
 
 /// One server replacement: how the process was stopped, and the effect on clients.
@@ -89,7 +90,8 @@ impl MixedCluster<'_> {
 
         let mut replaced = Vec::new();
         for (number, order) in ORDERS.iter().enumerate() {
-            // After the first order, use SIGKILL. It is faster, and also tests upgrading after a crash.
+            // Stop the released servers with SIGTERM for the first replacement order, and with SIGKILL for the
+            // remaining orders. SIGKILL is faster, and also tests upgrading after a crash.
             let stop_mode = match number {
                 0 => StopMode::ReleasedTerminated,
                 _ => StopMode::ReleasedKilled,
@@ -118,7 +120,8 @@ impl MixedCluster<'_> {
         check_write_stalls(&replaced)
     }
 
-    /// Replaces each server with the other binary. `order` indexes the current leader and followers.
+    /// Restarts each server with the other binary. `order` gives the sequence of the servers, where 0 is the current
+    /// leader and 1 and 2 are the followers.
     fn replace_all(
         &self,
         stop_mode: StopMode,
@@ -151,8 +154,8 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// Wipes a server and rejoins it with `program` while all other servers run `others`. Then switches it to `others`
-    /// too.
+    /// Wipes a server and rejoins it with the binary `program`, while all other servers run the binary `others`. Then
+    /// restarts the rejoined server with `others` too.
     fn rejoin_wiped_server(&self, description: &str, program: &Path, others: &Path) -> Result<()> {
         let begin = Instant::now();
         // Pick a server that is neither the leader nor the bootstrap server.
@@ -174,8 +177,8 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// Starts a pod with the running agent against servers of the other version, then replaces the agent with `program`
-    /// and starts another.
+    /// Starts a pod while the node agent and the servers run different versions. Then replaces the agent with the
+    /// binary `program` and starts a second pod.
     fn replace_agent(&self, running: &str, next: &str, program: &Path) -> Result<()> {
         let begin = Instant::now();
         self.pod(&format!("by-{running}"))?;

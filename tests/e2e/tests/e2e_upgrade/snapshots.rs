@@ -1,5 +1,5 @@
-//! Snapshot install across versions: a server restarts with the other binary after its peers have compacted the log
-//! entries that it lacks.
+//! Snapshot installation across versions. A server is stopped, and its peers compact the log entries that it misses.
+//! The server then restarts with the binary of the other version.
 
 use std::path::Path;
 use std::time::Instant;
@@ -97,8 +97,8 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// Returns the column family with a server's state, from RocksDB's newest options file. Installing a snapshot
-    /// creates a new one.
+    /// Returns the name of the column family that holds a server's state, as listed in RocksDB's newest options file.
+    /// Installing a snapshot creates a new column family, so the name changes.
     fn state_column_family(&self, name: &str) -> Result<String> {
         let store = self.cluster.data().join(name).join("store/db");
         let mut options = Vec::new();

@@ -15,7 +15,8 @@ fn expect_status(workshop: &Workshop, path: &str, status: u16) -> Result<String>
     Ok(body)
 }
 
-/// Checks that all external hosts are reachable by default, and only those with a ServiceEntry under `REGISTRY_ONLY`.
+/// Checks that all external hosts are reachable by default. With the outbound traffic policy `REGISTRY_ONLY`, only
+/// hosts that have a ServiceEntry are reachable.
 pub fn service_entry(workshop: &Workshop, external_host: &ExternalHost) -> Result<()> {
     let body = expect_status(workshop, "/call/other.example/", 200)?;
     ensure!(body == "outside as other.example\n", "{body}");

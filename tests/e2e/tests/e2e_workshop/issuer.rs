@@ -18,7 +18,7 @@ const PORT: u16 = 8000;
 pub struct Issuer {
     pub url: String,
     keys: [KeyPair; 2],
-    /// Index of the key that is used for signing and is published.
+    /// Index of the key that the issuer currently signs with and publishes in its JWKS.
     current: AtomicUsize,
 }
 

@@ -200,8 +200,8 @@ pub fn swap_under_load(workshop: &Workshop) -> Result<()> {
     )
 }
 
-/// Restarts all versions under load, and checks that no request fails. Requests for a terminating pod must go to
-/// another.
+/// Restarts the Deployments of all three versions under load, and checks that no request fails. Requests must be routed
+/// away from a terminating pod to another pod.
 pub fn rollout_under_load(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let versions = ["deployment-v1", "deployment-v2", "deployment-v3"];

@@ -1,5 +1,5 @@
-//! Plug-in CA certificates: an external CA replaces the built-in mesh CA. openssl creates it and verifies the workload
-//! certificates.
+//! Plug-in CA certificates: an external CA replaces the built-in mesh CA. The test uses openssl to create the external
+//! CA and to verify the workload certificates.
 
 use std::path::Path;
 use std::process::Command;

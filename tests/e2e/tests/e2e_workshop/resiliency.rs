@@ -33,7 +33,8 @@ pub fn timeout(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a 503 is retried three times, and so is an attempt that exceeds the three-second per-try timeout.
+/// Checks that a request is retried three times if it gets a 503 response, and also if its attempts exceed the
+/// three-second per-try timeout.
 pub fn retries(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("retries")?;
@@ -168,7 +169,7 @@ pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
     workshop.scale("deployment-v2", 1)?;
     workshop.scale("deployment-v3", 1)?;
     result?;
-    // Deleting the rule ends the ejection.
+    // Deleting the DestinationRule ends the ejection of the host.
     eventually("all versions respond again", TIMEOUT, || {
         let counts = workshop.versions(40)?;
         ensure!(counts.len() == 3, "{counts:?}");

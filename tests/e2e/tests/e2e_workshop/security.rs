@@ -148,8 +148,8 @@ pub fn certificates(workshop: &Workshop) -> Result<()> {
     kubectl("delete pod custom --wait=false").map(drop)
 }
 
-/// Checks JWKS discovery and key rotation, that unavailable keys fail closed and are reported, and external
-/// authorization.
+/// Checks JWKS discovery, signing key rotation and external authorization. Also checks that JWT authentication fails
+/// closed if the issuer's keys are unavailable, and that this problem is reported.
 pub fn tokens(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
     let token = |issuer_url: &str| issuer.bearer(json!({"iss": issuer_url, "sub": "annika"}));
     let with = |token: &str, status, expected| {

@@ -28,8 +28,9 @@ pub fn split(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     for (name, first, requests) in [("split-98-2", 0.98, 1000), ("split-30-70", 0.30, 500)] {
         workshop.apply(name)?;
-        // Treat the split as applied once a batch of responses roughly matches it. Until then, either v3 still serves a
-        // third of the requests or the shares are those of the previous split, which differ clearly.
+        // Treat the split as applied once a batch of responses roughly matches it. The earlier configurations are easy
+        // to tell apart from the new split: either v3 still serves a third of the requests, or the shares are those of
+        // the previous split, which are very different.
         eventually(&format!("{name} is applied"), TIMEOUT, || {
             let counts = workshop.versions(40)?;
             let count_of = |version: &str| counts.get(version).copied().unwrap_or(0);
@@ -88,8 +89,8 @@ pub fn subsets(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Checks that an unresolvable destination is reported as a warning on apply, as a status condition while it lasts, and
-/// as an event.
+/// Checks that a route destination that cannot be resolved is reported in three ways: as a warning from `kubectl
+/// apply`, as a status condition for as long as the destination is unresolved, and as an event.
 pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let output = workshop.apply("nowhere")?;
@@ -147,8 +148,8 @@ pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
     .map(drop)
 }
 
-/// Checks that an HTTPRoute is served both by the shared ingress gateway, next to Istio's objects, and by a Gateway's
-/// dedicated proxy, which is deleted with the Gateway.
+/// Checks that an HTTPRoute is served in two ways: by the shared ingress gateway, alongside the routes from Istio
+/// resources, and by a proxy that is dedicated to one Gateway. The dedicated proxy must be deleted with its Gateway.
 pub fn gateway_api(workshop: &Workshop) -> Result<()> {
     workshop.with_cleanup(&["gateway-api"], || {
         workshop.apply("gateway-api")?;

@@ -16,7 +16,8 @@ use serde_json::Value;
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for pods to start or terminate.
 const POD_TIMEOUT: Duration = Duration::from_secs(90);
-/// Number of concurrent requests when only the total matters.
+/// Number of threads that send requests when a test depends only on the total number of requests, not on their
+/// concurrency.
 const WORKERS: usize = 4;
 /// The gateway's virtual host.
 pub const HOST: &str = "hello.example.com";
@@ -136,7 +137,8 @@ impl Workshop {
             .map(drop)
     }
 
-    /// Restores even traffic across the three versions, with the workshop's subsets.
+    /// Resets the routing of service-b: traffic is spread evenly across its three versions, and the DestinationRule
+    /// defines the workshop's subsets.
     pub fn reset(&self) -> Result<()> {
         let delete = [
             "delete",
@@ -238,7 +240,8 @@ impl Workshop {
         trireme_network::run_in(&self.node, || http::get(address, &host, path, headers))?
     }
 
-    /// Sends a request to service-a's pod. At `/` it calls service-b, and at `/call/HOST/PATH` it calls that URL.
+    /// Sends a request to service-a's pod. For the path `/`, service-a calls service-b. For `/call/HOST/PATH`, it calls
+    /// `PATH` on `HOST`.
     pub fn call_service_a(&self, path: &str, headers: &[(&str, &str)]) -> Result<Response> {
         let address = self.service_a.context("service-a has not been started")?;
         self.direct(address, path, headers)
@@ -366,5 +369,5 @@ pub fn chi_squared(counts: &[(usize, f64)]) -> f64 {
         .sum()
 }
 
-/// Critical value for one degree of freedom at p = 0.0001.
+/// Critical value of the chi-squared statistic for one degree of freedom at p = 0.0001.
 pub const CHI_SQUARED_BOUND: f64 = 15.14;

@@ -26,8 +26,9 @@ const GROUP: &str = "connections";
 /// Timeout of every wait, long enough for a loaded machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Age after which cancelling a stream does not count as a rapid reset. The threshold is one second in Trireme, and two
-/// in Envoy, which rounds down.
+/// An HTTP/2 stream age that is high enough that cancelling the stream does not count as a rapid reset. The threshold
+/// is one second in Trireme. In Envoy it is effectively two seconds, because Envoy rounds the age down to whole
+/// seconds.
 const OLD_STREAM_AGE: Duration = Duration::from_millis(2_200);
 /// A `max_connection_duration` that expires during the test.
 const SHORT_DURATION: Duration = Duration::from_millis(300);
@@ -39,7 +40,7 @@ pub fn cases() -> Vec<Case> {
         expect_continue("100-continue", "/"),
         expect_continue("100-continue without a route", "/elsewhere"),
         cancelled(101),
-        // More streams than the rapid reset limit would allow if they were cancelled right after being opened.
+        // If this many streams were cancelled right after being opened, they would exceed the rapid reset limit.
         cancelled(300),
         cancelled_in_the_log(),
         certificate_rotation(),
@@ -219,7 +220,8 @@ fn cancelled_in_the_log() -> Case {
     })
 }
 
-/// Returns an SDS secret with a new certificate from the test CA, and that certificate as the upstreams record it.
+/// Returns an SDS secret with a new client certificate from the test CA. Also returns the same certificate in the
+/// format in which the upstreams record it.
 fn client_secret(name: &str) -> Result<(Value, String)> {
     let key = rcgen::KeyPair::generate()?;
     let params = rcgen::CertificateParams::new(vec!["client.oracle.test".to_owned()])?;
@@ -285,7 +287,8 @@ fn certificate_rotation() -> Case {
     })
 }
 
-/// The upstream receives each client's own address, even if the proxy has an idle connection from another client.
+/// Creates a PROXY protocol case. The upstream must receive each client's own address in the PROXY header, even if the
+/// proxy has an idle upstream connection that it opened for another client.
 fn proxy_protocol(protocol: &'static str, version: u8) -> Case {
     let configuration = move |scope: &CaseScope| {
         let raw = "envoy.extensions.transport_sockets.raw_buffer.v3.RawBuffer";
@@ -407,7 +410,8 @@ fn max_duration(name: &str, max: Duration, connections: u64) -> Case {
     })
 }
 
-/// The TCP proxy closes a connection at its maximum duration, although neither end does.
+/// Creates a case in which the TCP proxy closes a connection when it reaches its maximum duration, although neither the
+/// client nor the upstream has closed it.
 fn tcp_max_duration() -> Case {
     let configuration = |scope: &CaseScope| {
         let proxy = json!({ "max_downstream_connection_duration": seconds(SHORT_DURATION) });
@@ -421,8 +425,8 @@ fn tcp_max_duration() -> Case {
     })
 }
 
-/// The configuration of a sidecar with an `egressProxy`: a known SNI goes to its server, and all other traffic goes
-/// unchanged to the egress proxy.
+/// Creates a case with the configuration of a sidecar that has an `egressProxy`. A connection with a known SNI goes to
+/// the server for that name. All other traffic goes unchanged to the egress proxy.
 fn egress() -> Case {
     let configuration = |scope: &CaseScope| {
         let chain = |name: &str| {

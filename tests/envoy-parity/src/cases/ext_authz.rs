@@ -19,8 +19,8 @@ const ENVOY_CHECK_HEADERS: [&str; 3] = [
     "x-forwarded-for",
     "x-envoy-expected-rq-timeout-ms",
 ];
-/// Headers that Envoy adds to a denial: the service's response time, and `connection: close` after a 413. They are not
-/// compared.
+/// Headers that Envoy adds when it returns a denial to the client: the response time of the authorization service, and
+/// `connection: close` on a 413 response. These headers are not compared.
 const ENVOY_DENIAL_HEADERS: [&str; 2] = ["x-envoy-upstream-service-time", "connection"];
 
 type Service = fn(&CaseScope) -> SocketAddr;

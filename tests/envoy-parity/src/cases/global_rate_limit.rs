@@ -41,8 +41,8 @@ fn limited(
     }
 }
 
-/// Returns the default actions: the request key, which identifies the query, and the `x-limit` header, which selects
-/// the service's response.
+/// Returns the default rate limit actions, which build a descriptor from two request headers. `x-key` identifies the
+/// request in the mock rate limit service's records, and `x-limit` selects the service's response.
 fn default_actions() -> Value {
     json!([{ "actions": [header("x-key", "key"), header("x-limit", "limit")] }])
 }

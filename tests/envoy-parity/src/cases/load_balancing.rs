@@ -41,7 +41,8 @@ fn sampled(
     .expecting("hosts", shares)
 }
 
-/// Creates a case that sends requests sequentially and compares the host order in the last round.
+/// Creates a case that sends requests sequentially, and compares the order in which the hosts receive the last `round`
+/// requests, which make up one full load balancing round.
 fn in_order(
     name: &str,
     hosts: usize,
@@ -65,13 +66,14 @@ fn in_order(
                 let host = response.get("x-host").map(str::to_owned);
                 order.push(host.unwrap_or_else(|| response.status.to_string()));
             }
-            // The starting host is random, so compare the lexicographically smallest rotation of the last round.
+            // Each proxy starts at a random host, so the two orders may be rotations of each other. Normalize the last
+            // round to its lexicographically smallest rotation.
             let last = &order[count - round..];
             let rotations = (0..round).map(|by| [&last[by..], &last[..by]].concat());
             let mut smallest = rotations.min().unwrap_or_default();
             if hosts > 2 {
-                // When three hosts are due at the same time, their order depends on floating-point rounding, so ignore
-                // it.
+                // When the weighted round-robin schedule makes three hosts due at the same time, their order depends on
+                // floating-point rounding. Sort the hosts to ignore the order.
                 smallest.sort_unstable();
             }
             Ok(Observation {
@@ -451,8 +453,8 @@ fn busy() -> Case {
             one_route(scope, json!({}), upstream)
         },
         |fixture| async move {
-            // Keep requests to host 0 active, so that it is busy. With 32 requests, it is very unlikely that all of
-            // them go to the other host.
+            // Make host 0 busy by sending requests that it answers slowly. Out of 32 requests, it is very unlikely that
+            // none goes to host 0.
             let slow = Request::get("/").plan("0=200+after:6000");
             let in_flight = {
                 let fixture = fixture.clone();

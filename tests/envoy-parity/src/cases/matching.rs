@@ -43,8 +43,8 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// `\w` must match only ASCII, as in RE2. With all Unicode letters, eight repetitions would exceed the regex size
-/// limit.
+/// `\w` must match only ASCII characters, as in RE2. If it matched all Unicode letters, the compiled form of `\w{8}`
+/// would exceed the regex size limit.
 fn counted_letters() -> Case {
     let targets = [
         "/abcd_123",

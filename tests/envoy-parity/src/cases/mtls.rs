@@ -96,7 +96,7 @@ async fn s_client(
         tokio::fs::write(&file, credential).await?;
         command.args(["-cert", &file]);
     }
-    // Skip the system CA bundle, which takes longer to load than the rest of the run.
+    // Do not load the system CA bundle. Loading it takes longer than everything else that `openssl s_client` does here.
     command
         .args(["-no-CAfile", "-no-CApath"])
         .stdin(Stdio::piped())

@@ -16,8 +16,8 @@ const BASE_MS: f64 = 1500.0;
 /// Tolerance for ejection times: 5% of the ejection time plus one sweep interval and scheduling slack.
 const TOLERANCE_MS: f64 = BASE_MS * 0.05 + INTERVAL_MS + 60.0;
 
-/// Delay between requests. Envoy's main thread decides an ejection and then notifies its workers, and the next request
-/// must not arrive before that.
+/// Delay between requests. Envoy's main thread decides to eject a host and then notifies the worker threads. The next
+/// request must not arrive before the workers have been notified.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Tolerance for request counts. Envoy applies an ejection slightly late, so on a busy machine one or two more requests
@@ -43,7 +43,8 @@ fn detection(settings: Value) -> Value {
     });
     json!({
         "outlier_detection": merged(base, settings),
-        // Otherwise, Envoy delays passing host updates to its workers by up to a second.
+        // Set `update_merge_window` to 0. Otherwise, Envoy delays passing host updates to its workers by up to a
+        // second.
         "common_lb_config": { "healthy_panic_threshold": { "value": 0 }, "update_merge_window": "0s" },
     })
 }
@@ -85,8 +86,8 @@ fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Val
         move |fixture| async move {
             for number in 0..number_of_hosts * 8 {
                 hosts(&fixture, number, 1, plan).await?;
-                // Synchronize with Envoy's main thread, even on a busy machine: it serves this admin request only after
-                // it has processed any pending ejection.
+                // Request the counters to synchronize with Envoy's main thread, which may lag on a busy machine. The
+                // main thread serves this admin request only after it has processed any pending ejection.
                 fixture.counters("a", DETECTED).await?;
             }
             let all = format!("{}/{}/", fixture.scope.side, fixture.scope.name);
@@ -210,7 +211,8 @@ pub fn cases() -> Vec<Case> {
     ]
 }
 
-/// Creates a case that measures the time from a host's `ejection`-th ejection until it receives a request again.
+/// Creates a case that ejects a host `ejection` times, and measures the time from the last ejection until the host
+/// receives a request again.
 fn ejection_time(name: &'static str, ejection: usize) -> Case {
     Case::new(
         GROUP,
@@ -232,8 +234,8 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
             let mut number = 0;
             let mut elapsed = Duration::ZERO;
             for _ in 0..ejection {
-                // Send three failures per host without delay, because a sweep that finds the host healthy shortens its
-                // next ejection.
+                // Send three requests per host without any delay, so that the failing host is ejected again before the
+                // next sweep. A sweep that finds the host healthy would shorten its next ejection.
                 for _ in 0..6 {
                     fixture
                         .send(number, &Request::get("/").plan("0=500"))

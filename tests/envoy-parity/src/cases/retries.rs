@@ -215,7 +215,7 @@ fn unreachable_upstream() -> Case {
     )
 }
 
-/// With the `previous_hosts` predicate, no host is tried twice while an untried one remains.
+/// With the `previous_hosts` retry predicate, no host is tried twice while any other host has not been tried yet.
 fn previous_hosts() -> Case {
     Case::new(
         GROUP,
@@ -309,13 +309,15 @@ fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
                     limit *= 2.0;
                 }
             }
-            // A busy machine may delay a few of the 100 retries, whereas a wrong formula would delay most.
+            // A busy machine may delay a few of the 100 retries beyond their maximum backoff. A wrong backoff formula
+            // would make most of them late.
             ensure!(
                 late <= 15,
                 "{late} of 100 backoff delays exceeded their limit"
             );
-            // The tolerance is a third of the limit plus slack. The mean of 25 samples deviates by more than a third of
-            // the limit in only one of 10,000 runs.
+            // Compare the mean backoff of each retry. The tolerance is a third of that retry's maximum backoff, plus
+            // scheduling slack. The mean of 25 samples deviates by more than a third of the maximum in only one of
+            // 10,000 runs.
             let mut times = BTreeMap::new();
             let mut limit = base_ms;
             for (index, mean) in means.iter().enumerate() {

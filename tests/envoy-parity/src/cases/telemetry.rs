@@ -1,7 +1,8 @@
 //! Trace spans as a collector receives them, and access log filters.
 //!
-//! Every request is sampled in these cases. For other requests the proxies differ deliberately: Trireme follows the
-//! caller's sampling decision so that traces are complete, whereas Envoy without a sampler makes its own decision.
+//! Every request in these cases is sampled for tracing, because the proxies deliberately differ in their sampling
+//! decisions. Trireme follows the caller's sampling decision so that traces are complete, whereas Envoy without a
+//! configured sampler makes its own decision.
 
 use std::time::Duration;
 

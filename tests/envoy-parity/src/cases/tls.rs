@@ -226,7 +226,8 @@ fn client_certificates(name: &str, required: bool, validation: Value, manager: V
                 let request = Request::get("/")
                     .header("x-key", &fixture.key(number))
                     .header("x-forwarded-client-cert", "Hash=mine");
-                // A rejected certificate closes the connection after the client considers the handshake complete.
+                // If the proxy rejects the client certificate, it closes the connection only after the client already
+                // considers the handshake complete. The failure then appears when the request is sent.
                 let attempt = async {
                     let to = fixture.scope.listener;
                     let stream = tls::connect_as(to, "oracle.test", &[], presents_cert).await?;

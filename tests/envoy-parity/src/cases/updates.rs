@@ -77,8 +77,8 @@ impl Change {
         })
     }
 
-    /// Returns the kinds of responses that occurred only during the change. The timing of a change varies, but it must
-    /// never produce such a response.
+    /// Returns the kinds of responses that occurred during the change, but neither before nor after it. The time at
+    /// which a change takes effect varies, but the result must always be empty.
     fn transient(&self) -> Vec<String> {
         let steady = [classes(&self.before), classes(&self.after)].concat();
         let mut during = classes(&self.during);
@@ -253,7 +253,7 @@ fn weights() -> Case {
     .expecting("after", &[("0", 0.2), ("1", 0.8)])
 }
 
-/// An in-flight request keeps its original configuration when that changes.
+/// An in-flight request keeps using the configuration that it started with, even if the configuration changes.
 fn in_flight() -> Case {
     Case::new(
         GROUP,

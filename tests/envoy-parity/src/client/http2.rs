@@ -19,7 +19,7 @@ use super::{RESPONSE_TIMEOUT, Request, Response};
 pub struct Connection(http2::SendRequest<Full<Bytes>>);
 
 impl Connection {
-    /// Opens a plaintext connection with prior knowledge.
+    /// Opens a plaintext HTTP/2 connection with prior knowledge, that is, without an upgrade from HTTP/1.1.
     pub async fn open(to: SocketAddr) -> Result<Connection> {
         Connection::over(TcpStream::connect(to).await?).await
     }

@@ -169,7 +169,8 @@ async fn scripted(action: &str, host: usize, head_only: bool) -> Result<BoxedRes
     Ok(response.status(status).body(body)?)
 }
 
-/// Mock rate limit service: decides from the descriptors, and records them under their `key` entry.
+/// Mock rate limit service. It decides from the request's descriptors whether the request is over the limit. It records
+/// the descriptors under the value of their `key` entry.
 fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<BoxedResponse> {
     let query = RateLimitRequest::decode(message)?;
     let entries = || query.descriptors.iter().flat_map(|one| &one.entries);

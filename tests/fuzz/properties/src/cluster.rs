@@ -33,7 +33,8 @@ fn created(kind: &Kind, mut object: Value) -> Option<Value> {
     validate::create(kind, &object).is_empty().then_some(object)
 }
 
-/// A JSON or YAML object of any kind is either rejected or, if it can be encoded as protobuf, decodes again.
+/// Parses the input as a JSON or YAML object of any kind. If the object is accepted and can be encoded as protobuf, the
+/// encoded object must decode successfully.
 pub fn objects(bytes: &[u8]) {
     let Ok((object, _)) = schema::parse_json(bytes).or_else(|_| schema::parse_yaml(bytes)) else {
         return;
@@ -72,7 +73,8 @@ pub fn selectors(bytes: &[u8]) {
     }
 }
 
-/// Parses a CEL rule, checks its types and cost, and evaluates it against its field's default.
+/// Parses the input as a CEL validation rule of a schema field, checks the rule's types and cost, and evaluates the
+/// rule against the field's default value.
 pub fn expressions(bytes: &[u8]) {
     let text = json!({"type": "string", "maxLength": 64});
     let spec = json!({"type": "object",

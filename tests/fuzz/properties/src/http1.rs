@@ -19,7 +19,8 @@ fn decode(parts: &[&[u8]]) -> Option<(Vec<u8>, bool)> {
     Some((data, false))
 }
 
-/// A chunked body decodes the same however it is split. The first two bytes give the split point.
+/// A chunked body must decode to the same result regardless of where the input is split into two reads. The first two
+/// bytes of the input give the split point.
 pub fn chunks(bytes: &[u8]) {
     let Some((cut, bytes)) = bytes.split_first_chunk::<2>() else {
         return;
@@ -32,8 +33,8 @@ pub fn chunks(bytes: &[u8]) {
     }
 }
 
-/// An accepted request has unambiguous framing and one host, and the end of its head is found however the input is
-/// split.
+/// An accepted request must have unambiguous framing and exactly one host. The parser must find the same end of the
+/// request head regardless of how the input is split into reads.
 pub fn request_head(bytes: &[u8]) {
     let mut end = HeadEnd::new(MAX_HEAD_BYTES);
     let Ok(Some(length)) = end.scan(bytes) else {

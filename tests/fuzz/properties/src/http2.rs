@@ -75,7 +75,8 @@ fn with_paused_clock<T>(work: impl FnOnce() -> T) -> T {
     RUNTIME.with(|runtime| runtime.block_on(async { work() }))
 }
 
-/// Checks that the input decodes the same whole, in two chunks and in many. The first two bytes give the split points.
+/// Checks that the input decodes to the same result when it is delivered whole, in two chunks, and in many chunks. The
+/// first two bytes of the input determine where it is split.
 fn decode_with_splits<'a>(
     bytes: &'a [u8],
     read: impl Fn(&[&'a [u8]]) -> Decoded,
@@ -207,7 +208,8 @@ pub fn h2_client(bytes: &[u8]) {
     };
     let ours = check_output(&decoded, PREFACE);
     check_acknowledgements(&frames(&bytes[2..]).0, &ours, decoded.error.is_some());
-    // A server cannot open streams, and the client must not lose track of its own.
+    // A server cannot open streams, so the client must have received no requests. The client must still track the four
+    // streams that it opened.
     assert!(decoded.requests.is_empty());
     assert!(decoded.streams.keys().copied().eq([1, 3, 5, 7]));
 }
@@ -230,7 +232,8 @@ fn table(decoder: &mut Decoder) -> Vec<(Field, usize)> {
     for index in STATIC + 1.. {
         let block = match u8::try_from(index) {
             Ok(index @ ..127) => vec![0x80 | index],
-            // At most 128 entries of 32 bytes fit, so a two-byte index is enough.
+            // Each entry takes at least 32 bytes, so the dynamic table holds at most 128 entries. Two bytes are
+            // therefore enough to encode any index.
             _ => vec![
                 0xff,
                 u8::try_from(index - 127).expect("the table has at most 128 entries"),

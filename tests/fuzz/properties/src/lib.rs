@@ -1,8 +1,8 @@
 //! Fuzz properties for parsers of network input: no panic, no hang, and each parser's own invariants.
 //!
-//! A property takes arbitrary bytes and panics if an invariant is violated. `cargo fuzz` searches for such inputs
-//! (`scripts/fuzz.sh`), and `tests/mutations.rs` tries mutations from a fixed seed in every test run.
-//! `tests/fuzz/corpus` has the seed inputs for both, and regression inputs.
+//! A property takes arbitrary bytes and panics if an invariant is violated. `cargo fuzz` searches for inputs that cause
+//! such a panic (`scripts/fuzz.sh`). In addition, `tests/mutations.rs` tries mutations from a fixed seed in every test
+//! run. Both start from the inputs in `tests/fuzz/corpus`, which also contains regression inputs.
 //!
 //! Parsing done by serde_json, prost, hyper, rustls and hickory is out of scope.
 

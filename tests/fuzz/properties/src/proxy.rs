@@ -9,8 +9,8 @@ use trireme_proxy_core::upstream::LiveConfig;
 use trireme_xds::pb::google::protobuf::Any;
 use trireme_xds::{Kind, parse};
 
-/// ClientHello inspection never needs more than the size limit, and a result for a prefix does not change with more
-/// input.
+/// ClientHello inspection must reach a result within `MAX_BYTES` of input. Once a prefix of the input gives a result,
+/// more input must not change that result.
 pub fn client_hello(bytes: &[u8]) {
     let result = peek(bytes);
     assert!(result != PeekResult::Incomplete || bytes.len() < MAX_BYTES);
@@ -56,6 +56,6 @@ pub fn xds(bytes: &[u8]) {
     store.put(parsed);
     let snapshot = Snapshot::default().with(&store.update(&Snapshot::default()));
     let live = LiveConfig::default().update(snapshot.clone(), Nanos(0));
-    // Apply it again, as an update of the resource would.
+    // Apply the configuration a second time, as happens when the resource is updated.
     let _ = live.update(snapshot, Nanos(1));
 }

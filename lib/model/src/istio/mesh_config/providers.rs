@@ -1,5 +1,5 @@
-//! MeshConfig `extensionProviders`: external authorizers, trace collectors and access logs that AuthorizationPolicies
-//! and Telemetry resources refer to by name.
+//! MeshConfig `extensionProviders`: external authorizers, trace collectors and access logs. AuthorizationPolicies and
+//! Telemetry resources refer to these providers by name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,8 @@ use serde_json::Value;
 use super::MeshConfig;
 use crate::istio::Duration;
 
-/// Built-in providers: the servers' trace store, the proxy's standard output, and the proxy's metrics.
+/// Names of the built-in providers. The tracing provider sends spans to the servers' trace store, the access log
+/// provider writes to the proxy's standard output, and the metrics provider is the proxy's own Prometheus metrics.
 pub const BUILT_IN_TRACING: &str = "trireme";
 pub const BUILT_IN_ACCESS_LOG: &str = "envoy";
 pub const BUILT_IN_METRICS: &str = "prometheus";
@@ -25,7 +26,7 @@ message! {
         pub envoy_file_access_log: Option<FileLog>,
     }
 
-    /// The providers used by a Telemetry that specifies none. They also apply when there is no Telemetry.
+    /// The providers to use when a Telemetry resource specifies no providers, or when there is no Telemetry resource.
     pub struct DefaultProviders {
         pub tracing: Vec<String>,
         pub access_logging: Vec<String>,

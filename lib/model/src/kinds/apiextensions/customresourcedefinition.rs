@@ -52,7 +52,7 @@ fn record_stored_version(object: &mut Value) {
     }
 }
 
-/// Sets a condition. `lastTransitionTime` changes only if the status does.
+/// Sets a status condition of the CRD. `lastTransitionTime` is updated only if the condition's `status` changes.
 pub fn set_condition(
     object: &mut Value,
     kind: &str,

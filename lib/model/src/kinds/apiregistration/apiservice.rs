@@ -64,7 +64,8 @@ impl Rules for ApiService {
         }]}))
     }
 
-    /// Names only need to be path segments, because the core group's APIService is named `v1.`.
+    /// The name only has to be a valid URL path segment, not a DNS subdomain, because the core group's APIService is
+    /// named `v1.` with a trailing dot.
     fn validate_name(&self, name: &str) -> Vec<String> {
         name::path_segment(name)
     }

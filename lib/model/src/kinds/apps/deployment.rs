@@ -50,7 +50,8 @@ impl Rules for Deployment {
         true
     }
 
-    // Annotations are copied to the ReplicaSets, so changing them increments the generation.
+    // The controller copies a Deployment's annotations to its ReplicaSets, so an annotation change must increment the
+    // generation, like a spec change.
     fn annotations_bump_generation(&self) -> bool {
         true
     }

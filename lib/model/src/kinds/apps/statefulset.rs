@@ -162,8 +162,8 @@ fn child_of<'a>(
     map_mut(map.entry(field).or_insert_with(|| json!({})))
 }
 
-/// Returns the spec with one volume added to the pod template for each claim template, matching the pods that the
-/// controller creates.
+/// Returns a copy of the spec whose pod template has one extra volume for each volume claim template. The pods that the
+/// controller creates have the same volumes.
 fn with_volumes(spec: &Value) -> Value {
     let mut spec = spec.clone();
     let mut seen = BTreeSet::new();

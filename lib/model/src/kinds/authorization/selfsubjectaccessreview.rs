@@ -47,8 +47,8 @@ pub(super) fn check_attributes(spec: &Value, errors: &mut Errors) {
     check_selectors(spec, errors);
 }
 
-/// Validates the field and label selectors of a review. Each has either `rawSelector` or `requirements`. The messages
-/// are those of Kubernetes, including their grammar.
+/// Validates the field and label selectors of a review. Each selector must have either `rawSelector` or `requirements`.
+/// The error messages are copied from Kubernetes, including their grammatical mistakes.
 pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
     for field in ["fieldSelector", "labelSelector"] {
         let selector = &spec["resourceAttributes"][field];
@@ -76,7 +76,8 @@ pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
                 &path,
                 &mut selector_errors,
             );
-            // Tolerate unknown operators from later releases. They do not narrow the request.
+            // Tolerate unknown operators, which later releases may add. A requirement with an unknown operator is
+            // ignored, so it does not narrow the request that is authorized.
             selector_errors.retain(|error| !error.field.ends_with(".operator"));
             errors.extend(selector_errors.into_iter().map(|error| FieldError {
                 field: error.field.replace("matchExpressions", "requirements"),

@@ -28,7 +28,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The default target CPU utilization, in percent of requests, if the spec has no metrics.
+/// The target CPU utilization, as a percentage of the pods' CPU requests, that is used if the spec has no metrics.
 const DEFAULT_CPU_UTILIZATION: i64 = 80;
 const MAX_PERIOD_SECONDS: i64 = 1800;
 const MAX_WINDOW_SECONDS: i64 = 3600;

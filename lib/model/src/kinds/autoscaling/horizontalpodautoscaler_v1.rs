@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscaler in `autoscaling/v1`, a view of the v2 objects that only has fields for CPU utilization. As
-//! in Kubernetes, the other v2 fields round-trip through annotations.
+//! HorizontalPodAutoscaler in `autoscaling/v1`. This version is a view of the stored v2 objects, and CPU utilization is
+//! the only metric that it has fields for. As in Kubernetes, the other v2 fields round-trip through annotations.
 
 use serde_json::{Map, Value, json};
 

@@ -28,7 +28,8 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Maximum length of a CronJob name. Job names append a dash and ten digits, and must fit in a 63-character pod label.
+/// Maximum length of a CronJob name. The name of each Job is the CronJob name plus a dash and ten digits, and that Job
+/// name must fit in a 63-character pod label value.
 const MAX_NAME_BYTES: usize = 52;
 
 struct CronJob;

@@ -30,7 +30,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Labels that identify a Job's pods. The second of each pair is the legacy key without a prefix.
+/// Labels that identify a Job's pods. In each array, the second entry is the legacy label key, which has no prefix.
 const OWNER_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
 const NAME_LABELS: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 
@@ -87,7 +87,7 @@ impl Rules for Job {
         }
         let selector = spec.entry("selector").or_insert_with(|| json!({}));
         default(child(selector, "matchLabels"), OWNER_LABELS[0], uid);
-        // Default again, so that a Job without labels inherits the generated template labels.
+        // Apply the defaults again, so that a Job without labels inherits the generated template labels.
         Rules::default(self, object);
     }
 
@@ -282,7 +282,8 @@ pub(super) fn is_indexed(spec: &Value) -> bool {
     text(spec, "completionMode") == "Indexed"
 }
 
-/// Validates that the generated labels and selector have not been overridden, unless `manualSelector` is set.
+/// Validates that the user has not overridden the generated labels and selector. The check is skipped if
+/// `manualSelector` is set.
 fn check_generated_labels(object: &Value, errors: &mut Errors) {
     if object["spec"]["manualSelector"] == true {
         return;
@@ -559,8 +560,8 @@ fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Copies the scheduling directives from the old template, so that the immutability check ignores them. They are
-/// mutable while a suspended Job has never started.
+/// Copies the scheduling directives, such as the node selector and tolerations, from the old template, so that the
+/// immutability check ignores them. These fields are mutable as long as the Job is suspended and has never started.
 fn copy_scheduling_directives(template: &mut Value, old: &Value) {
     let copy_fields = |new: &mut Value, old: &Value, fields: &[&str]| {
         let new = map_mut(new);

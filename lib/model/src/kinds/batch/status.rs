@@ -1,5 +1,5 @@
-//! Validates the consistency of a Job's status. The rules also apply to external controllers (`managedBy`), because
-//! clients rely on the status to detect completion.
+//! Validates the consistency of a Job's status. The rules also apply to a status that an external controller
+//! (`managedBy`) writes, because clients rely on the status to detect completion.
 
 use serde_json::Value;
 
@@ -36,7 +36,8 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid(path, "", "must not be empty"));
         }
     }
-    // Skip unchanged indexes: `completions` may have been lowered since they were written.
+    // Skip index lists that have not changed. `completions` may have been lowered since they were written, which would
+    // make them look out of range.
     for field in ["completedIndexes", "failedIndexes"] {
         let indexes = text(status, field);
         if indexes.is_empty() || status[field] == old["status"][field] {

@@ -168,7 +168,7 @@ fn state(request: &Value) -> String {
     state
 }
 
-/// Validates the dot-separated segments of `text` and reports the errors of the first invalid one.
+/// Validates the dot-separated segments of `text` and reports the errors of the first invalid segment.
 fn check_segments(text: &str, problems: fn(&str) -> Vec<String>, errors: &mut Errors) {
     let mut found = text.split('.').map(|part| (part, problems(part)));
     let Some((part, problems)) = found.find(|(_, problems)| !problems.is_empty()) else {

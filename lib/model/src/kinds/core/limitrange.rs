@@ -35,7 +35,8 @@ const LIMIT_FIELDS: [&str; 5] = [
 struct LimitRange;
 
 impl Rules for LimitRange {
-    /// Derives missing container defaults from the bounds, so that a container without resources satisfies the range.
+    /// Derives the missing default limits and requests for containers from `max` and `min`, so that a container that
+    /// specifies no resources satisfies the range.
     fn default(&self, object: &mut Value) {
         for item in each(Some(child(object, "spec")), "limits") {
             if text(item, "type") == "Container" {
@@ -71,7 +72,7 @@ impl Rules for LimitRange {
     }
 }
 
-/// Copies into `field` the entries of `source` for resources that `field` does not list.
+/// For each resource that is in the map `source` but not in the map `field`, copies the entry from `source` to `field`.
 fn fill(item: &mut Value, field: &str, source: &str) {
     let Some(source) = item[source].as_object().cloned() else {
         return;
@@ -184,7 +185,7 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
             reason = "the message shows only six decimals"
         )]
         let max_ratio = max.nanos() as f64 / min.nanos() as f64;
-        // Compare with both sides multiplied by the minimum, to avoid rounding.
+        // Check `ratio > max / min` as `ratio * min > max`, which avoids the rounding of a division.
         let exceeds_max_ratio =
             ratio.milli().saturating_mul(min.nanos()) > max.nanos().saturating_mul(1000);
         if exceeds_max_ratio || min.is_negative() {

@@ -25,8 +25,8 @@ pub static ROW: Row = Row {
 
 struct Node;
 
-/// Returns true if a node may set a label with this key on itself. As with the NodeRestriction admission plugin, labels
-/// that workloads rely on for isolation are excluded.
+/// Returns true if a node may set a label with this key on itself. As with the NodeRestriction admission plugin, a node
+/// may not set labels that workloads rely on for isolation.
 pub fn may_label_itself(key: &str) -> bool {
     const ALLOWED: [&str; 10] = [
         "beta.kubernetes.io/arch",
@@ -87,7 +87,8 @@ impl Rules for Node {
         }
     }
 
-    /// Keeps the submitted status, because node agents register with it.
+    /// Keeps the status in the create request, because a node agent submits the node's initial status when it
+    /// registers.
     fn initial_status(&self, object: &Value) -> Option<Value> {
         Some(object.get("status").cloned().unwrap_or_else(|| json!({})))
     }

@@ -43,7 +43,8 @@ impl Rules for PersistentVolumeClaim {
         sync_data_sources(child(object, "spec"), false);
     }
 
-    /// Restores `dataSource` or `dataSourceRef` if a client that knows only one of them omits the other.
+    /// If an update has only one of `dataSource` and `dataSourceRef`, restores the missing field from the other field.
+    /// A client that knows only one of the two fields omits the other when it writes the claim back.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         let had_source = ["dataSource", "dataSourceRef"]
             .iter()
@@ -211,8 +212,8 @@ fn size(amounts: &Value) -> Option<Quantity> {
     Quantity::parse(amounts["storage"].as_str()?).ok()
 }
 
-/// Returns the part of the spec that is immutable, given the stored claim. The volume name and the class can be set
-/// once, and the size and attributes class of a bound claim can change.
+/// Returns the part of the spec that is immutable, given the stored claim. The volume name and the storage class can
+/// each be set once. The size and the volume attributes class can change once the claim is bound.
 fn immutable_spec(object: &Value, old: &Value) -> Value {
     let mut spec = object["spec"].clone();
     let before = &old["spec"];

@@ -25,8 +25,8 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The standard resources that a quota with pod scopes can limit. A `BestEffort` quota can limit only the first,
-/// `pods`.
+/// The standard resources that a quota with pod scopes can limit. A quota with the `BestEffort` scope can limit only
+/// the first entry, `pods`.
 const POD_RESOURCES: [&str; 7] = [
     "pods",
     "cpu",
@@ -135,7 +135,8 @@ fn check_scopes(
             errors.push(FieldError::invalid(path, reported_value.clone(), detail));
         }
     };
-    // The allowed resources depend only on whether a scope is `BestEffort`, so check each case once.
+    // The allowed resources depend only on whether a scope is `BestEffort`, so check the resources at most twice: once
+    // for `BestEffort` and once for all other scopes.
     let mut checked = BTreeSet::new();
     for scope in scopes {
         if !SCOPES.contains(scope) {

@@ -124,7 +124,7 @@ fn check_docker_config(data: &Value, key: &str, errors: &mut Errors) {
             path,
             "<secret contents redacted>",
             match error.is_data() {
-                // serde's message would include the secret content.
+                // Do not use serde's error message, because it would quote the Secret's content.
                 true => "must be a JSON object".to_owned(),
                 false => error.to_string(),
             },

@@ -19,8 +19,8 @@ pub(super) struct PrinterColumn {
 }
 
 impl PrinterColumn {
-    /// Parses the columns of a version, stopping at the first invalid JSONPath. Without any columns, returns an Age
-    /// column.
+    /// Parses the printer columns of a CRD version, stopping at the first column with an invalid JSONPath. If the
+    /// version specifies no columns, returns a single Age column.
     pub fn read(columns: &Value) -> Vec<PrinterColumn> {
         let specified = items(columns);
         if specified.is_empty() {

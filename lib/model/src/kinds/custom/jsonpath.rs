@@ -4,7 +4,8 @@ use std::cell::Cell;
 
 use serde_json::Value;
 
-/// Maximum number of intermediate results of a path. Repeated `..` steps match the same values many times.
+/// Maximum number of intermediate results while a path is evaluated. The limit is needed because repeated `..` steps
+/// match the same values many times.
 const MAX_RESULTS: usize = 10_000;
 
 /// Maximum length of a path. It bounds the nesting of filters, and thus the recursion in parsing and evaluation.
@@ -114,7 +115,7 @@ impl Path {
         Ok(Path(steps))
     }
 
-    /// Returns the first value that the path matches, or `None` if there is none or a step fails.
+    /// Returns the first value that the path matches. Returns `None` if nothing matches or if a step cannot be applied.
     pub fn find<'a>(&self, object: &'a Value) -> Option<&'a Value> {
         self.all(object, &Visits::default())?.first().copied()
     }

@@ -14,8 +14,8 @@ use crate::meta;
 use crate::validate::{items, name, text};
 
 impl ParsedCrd {
-    /// Parses a CRD that was validated when it was written. A CRD that is not established defines no kinds. Invalid
-    /// names are an error.
+    /// Parses a CRD, which was already validated when it was written. A CRD that is not established defines no kinds.
+    /// Returns an error if the CRD's names are invalid.
     pub fn read(object: &Value) -> Result<ParsedCrd, InvalidCrd> {
         let definition = meta::name(object);
         let kinds = match is_established(object) {
@@ -40,8 +40,8 @@ fn has_condition(object: &Value, condition: &str) -> bool {
         .any(|it| it["type"] == condition && it["status"] == "True")
 }
 
-/// Returns true if the CRD is established. A CRD that has no status at all, such as one that was never stored, counts
-/// as established.
+/// Returns true if the CRD is established. A CRD that has no status at all, for example because it was never stored,
+/// counts as established.
 fn is_established(object: &Value) -> bool {
     object.get("status").is_none() || has_condition(object, "Established")
 }
@@ -49,7 +49,7 @@ fn is_established(object: &Value) -> bool {
 /// Returns a kind for each served version, or the invalid field and the reason.
 fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, String)> {
     let spec = &object["spec"];
-    // Use the accepted names, which can differ from the requested ones.
+    // Use the accepted names from the status, which can differ from the names that the spec requests.
     let names = match object.get("status") {
         Some(status) => &status["acceptedNames"],
         None => &spec["names"],
@@ -108,7 +108,8 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
         stored,
         webhook: (text(conversion, "strategy") == "Webhook").then(|| conversion["webhook"].clone()),
         terminating: has_condition(object, "Terminating"),
-        // The CRD has one version and has never been changed, so all objects were stored with the current schema.
+        // True if the CRD has one version and has never been changed. All of its objects were then stored with the
+        // current schema.
         single_revision: versions.len() == 1 && meta::generation(object) <= 1,
         group,
         kind,

@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
-/// Returns a sort key that yields `v10`, `v2`, `v1`, `v11beta2`, `v10beta3`, `v3alpha1`, `foo1`: GA before beta before
-/// alpha, newest first, and other names last.
+/// Returns a sort key for Kubernetes version priority: GA versions before beta before alpha, the newest first within
+/// each group, and all other names last. For example: `v10`, `v2`, `v1`, `v11beta2`, `v10beta3`, `v3alpha1`, `foo1`.
 pub(crate) fn priority(version: &str) -> (Reverse<(u8, u32, u32)>, String) {
     let (rank, major, minor) = parse(version).unwrap_or_default();
     let name = if rank == 0 {

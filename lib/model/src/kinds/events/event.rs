@@ -1,4 +1,4 @@
-//! Event in `events.k8s.io/v1`: a view of the core/v1 objects in which some fields have other names.
+//! Event in `events.k8s.io/v1`. This kind is a view of the stored core/v1 Events, with different names for some fields.
 
 use serde_json::Value;
 

@@ -1,5 +1,6 @@
-//! The Kubernetes Gateway API kinds. Like Istio's kinds, they are built in but look like custom resources, and need no
-//! CRDs. They are listed after Istio's kinds in the kind table, so that an unqualified `gateway` means Istio's Gateway.
+//! The Kubernetes Gateway API kinds. Like Istio's kinds, they are built in and need no CRDs, but they look like custom
+//! resources to clients. They are listed after Istio's kinds in the kind table, so that the unqualified resource name
+//! `gateway` resolves to Istio's Gateway.
 
 mod defaults;
 

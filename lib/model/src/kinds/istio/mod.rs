@@ -1,6 +1,6 @@
-//! Istio's kinds. They are built in but look like custom resources to clients. All versions of a kind share one
-//! storage, in v1 where that version exists. Deprecated fields are converted before any rule sees them
-//! (`crate::istio`).
+//! Istio's kinds. They are built in but look like custom resources to clients. All versions of a kind are views of the
+//! same stored objects, which are stored as v1 if the kind has a v1. Deprecated fields are converted (`crate::istio`)
+//! before the object is defaulted and validated.
 
 use serde_json::Value;
 
@@ -76,7 +76,7 @@ impl Rules for IstioRules {
         false
     }
 
-    /// As with custom resources, there is no status until a controller writes one.
+    /// As with custom resources, an object has no status until a controller writes the status.
     fn initial_status(&self, _object: &Value) -> Option<Value> {
         None
     }

@@ -1,6 +1,6 @@
 //! The MetalLB kinds that configure addresses for LoadBalancer Services. They are built in but look like MetalLB's
-//! custom resources, so nothing has to be installed. Because they allocate addresses from the nodes' network, the
-//! default roles `view`, `edit` and `admin` grant no access to them.
+//! custom resources, so MetalLB does not have to be installed. These objects control the allocation of addresses from
+//! the nodes' network, so the default roles `view`, `edit` and `admin` grant no access to them.
 
 use serde_json::Value;
 

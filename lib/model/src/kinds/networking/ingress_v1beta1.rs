@@ -1,5 +1,5 @@
-//! Ingress in `networking.k8s.io/v1beta1`: a view of the v1 objects in which a backend is a `serviceName` and a
-//! `servicePort`.
+//! Ingress in `networking.k8s.io/v1beta1`. This version is a view of the stored v1 objects. It specifies each backend
+//! with the fields `serviceName` and `servicePort`.
 
 use serde_json::{Map, Value, json};
 

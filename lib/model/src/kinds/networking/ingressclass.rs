@@ -25,7 +25,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The annotation that marks the default class, which applies to Ingresses that specify none.
+/// The annotation that marks the default IngressClass, which applies to Ingresses that do not specify a class.
 pub const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
 const MAX_CONTROLLER_BYTES: usize = 250;

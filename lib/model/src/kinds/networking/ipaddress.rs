@@ -1,4 +1,5 @@
-//! IPAddress: records that an address is allocated and to which object, so that no other Service receives it.
+//! IPAddress: records that an IP address is allocated and which object it belongs to, so that the address is not
+//! allocated to a second Service.
 
 use std::net::IpAddr;
 
@@ -32,7 +33,8 @@ const PARENT_FIELDS: [&str; 4] = ["group", "resource", "namespace", "name"];
 struct IpAddress;
 
 impl Rules for IpAddress {
-    /// Requires the canonical form, so that each address has exactly one name and thus one owner.
+    /// The name must be the canonical form of the IP address. Each address then has exactly one name, and therefore at
+    /// most one owner.
     fn validate_name(&self, name: &str) -> Vec<String> {
         match name
             .parse::<IpAddr>()

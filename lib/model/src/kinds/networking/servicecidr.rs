@@ -60,7 +60,7 @@ impl Rules for ServiceCidr {
         }
     }
 
-    /// Existing CIDRs are immutable, but one of the other IP family may be appended.
+    /// Existing CIDRs are immutable, but a CIDR of the other IP family may be appended.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         if !items(&new["spec"]["cidrs"]).starts_with(items(&old["spec"]["cidrs"])) {
             check_immutable(new, old, &["spec", "cidrs"], "field is immutable", errors);

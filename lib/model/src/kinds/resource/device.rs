@@ -154,7 +154,8 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
     }
 }
 
-/// Validates the counters that a pool provides or a device consumes.
+/// Validates a map of counters: either the shared counters that a pool provides, or the counters that a device
+/// consumes.
 pub(super) fn check_counters(parent: &FieldCursor<'_>, errors: &mut Errors) {
     let counters = parent.field("counters");
     let all = counters.entries(name::label, errors);

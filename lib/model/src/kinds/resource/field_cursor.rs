@@ -58,7 +58,8 @@ impl<'a> FieldCursor<'a> {
         }
     }
 
-    /// Returns the items of a list. If it has more than `max` items, reports an error and returns none.
+    /// Returns the items of a list. If the list has more than `max` items, reports an error and returns an empty
+    /// vector.
     pub fn list(&self, max: usize, errors: &mut Errors) -> Vec<FieldCursor<'a>> {
         let all = items(self.value);
         if all.len() > max {

@@ -1,5 +1,5 @@
-//! Defaulting and validation of a ResourceClaim spec, also inside a template: device requests, constraints and driver
-//! configuration.
+//! Defaulting and validation of the spec of a ResourceClaim or ResourceClaimTemplate: device requests, constraints and
+//! driver configuration.
 
 use serde_json::Value;
 

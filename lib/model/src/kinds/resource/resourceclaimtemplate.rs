@@ -26,7 +26,8 @@ struct ResourceClaimTemplate;
 impl Rules for ResourceClaimTemplate {
     fn default(&self, object: &mut Value) {
         let spec = meta::map_mut(object).entry("spec").or_insert(Value::Null);
-        // Go clients always serialize `metadata`, which would otherwise look like a change to the immutable spec.
+        // Go clients always serialize `spec.metadata`, even if it is empty. Add the field here too, so that an update
+        // from a Go client does not look like a change to the immutable spec.
         child(spec, "metadata");
         request::default(spec);
     }

@@ -25,8 +25,8 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The annotations that mark the default class, which applies to claims that specify none. The beta annotation is still
-/// honoured.
+/// The annotations that mark the default StorageClass, which applies to PersistentVolumeClaims that specify no class.
+/// The beta annotation is still honoured.
 pub const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] = [
     "storageclass.kubernetes.io/is-default-class",
     "storageclass.beta.kubernetes.io/is-default-class",

@@ -27,8 +27,9 @@ pub enum Part {
 }
 
 impl Structural {
-    /// Validates an object, appending to `errors`, which already holds the metadata errors. Errors in parts that are
-    /// unchanged from `old` are ratcheted; ratcheted CEL rule failures are returned as warnings.
+    /// Validates an object and appends to `errors`, which already holds the metadata errors. Validation ratcheting
+    /// applies: errors in parts that are unchanged from `old` are ignored, and CEL rule failures in those parts are
+    /// returned as warnings.
     pub fn check(
         &self,
         new: &Value,
@@ -85,8 +86,9 @@ impl Structural {
         path: &str,
         errors: &mut Vec<FieldError>,
     ) {
-        // Stop early once there are more errors than a response can list. This is safe with ratcheting: if the
-        // collected errors are later discarded as unchanged, the skipped errors would be discarded too.
+        // Stop early once there are more errors than a response can list. Stopping is safe with ratcheting: if the
+        // collected errors are later discarded because the value is unchanged, the skipped errors would have been
+        // discarded too.
         if errors.len() > MAX_CAUSES || value.is_null() && self.nullable {
             return;
         }

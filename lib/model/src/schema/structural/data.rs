@@ -64,8 +64,8 @@ pub(crate) fn shape(schema: &Structural) -> Option<Shape> {
     Some(shape)
 }
 
-/// Escapes a field name for CEL. A name that cannot be escaped is kept as is: rules cannot access it, but list
-/// comparison needs it.
+/// Escapes a field name for CEL. A name that cannot be escaped is returned unchanged. Rules cannot access such a field,
+/// but it is still needed when lists are compared.
 fn escaped(name: &str) -> String {
     escape(name).unwrap_or_else(|| name.to_owned())
 }

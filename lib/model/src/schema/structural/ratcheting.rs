@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::{ListType, Structural};
 
-/// The items of a list before an update, indexed by key. Only the items of associative lists can be correlated.
+/// The items of a list before an update, indexed by key. Only in an associative list can a new item be matched to its
+/// old version.
 pub(super) struct OldItems<'a> {
     keys: &'a [String],
     items: BTreeMap<Vec<Option<String>>, &'a Value>,

@@ -25,7 +25,7 @@ pub(crate) struct Rule {
     pub message_expression: String,
     reason: FieldErrorKind,
     pub field_path: String,
-    /// `optionalOldSelf`: a transition rule is also evaluated when there is no old value.
+    /// `optionalOldSelf`: if true, a transition rule is evaluated even when there is no old value.
     pub optional_old: bool,
 }
 
@@ -107,7 +107,8 @@ impl Rules {
 struct OldValue<'a> {
     /// The value of `oldSelf`.
     old: Option<&'a Value>,
-    /// True if the value is unchanged or, where it cannot be correlated, its nearest correlated ancestor is.
+    /// True if the value is unchanged. For a value that cannot be matched to an old version, true if the nearest
+    /// ancestor that can be matched is unchanged.
     unchanged: bool,
 }
 

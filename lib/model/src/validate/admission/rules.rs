@@ -37,7 +37,7 @@ pub(super) fn rule(rule: &Value, path: &str, errors: &mut Errors) {
     optional_one_of(rule, path, "scope", &SCOPES, errors);
 }
 
-/// Checks that a list is not empty and that a `*` entry is its only entry.
+/// Checks that a list is not empty, and that it has no other entries if it contains `*`.
 fn check_wildcard_list(rule: &Value, path: &str, field: &str, noun: &str, errors: &mut Errors) {
     let (all, path) = (items(&rule[field]), format!("{path}.{field}"));
     if all.is_empty() {

@@ -9,7 +9,8 @@ use crate::schema::{Rule, Structural, field_path, shape};
 use crate::status::FieldError;
 use crate::validate::{Errors, items, text};
 
-/// Maximum estimated cost of one rule, multiplied by the number of values that it can apply to.
+/// Maximum estimated cost of one rule. The estimate is the cost of one evaluation, multiplied by the number of values
+/// that the rule can apply to.
 const MAX_ESTIMATED_COST: u64 = 10_000_000;
 /// Maximum estimated total cost of all the rules of a schema.
 const MAX_ESTIMATED_TOTAL_COST: u64 = 100_000_000;
@@ -107,7 +108,7 @@ pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
 #[derive(Clone)]
 struct SchemaPosition {
     path: String,
-    /// Maximum cardinality of the node's values, or `None` if it is unbounded.
+    /// Maximum number of values that this node can describe in one object, or `None` if the number is unbounded.
     cardinality: Option<u64>,
     /// Path of the enclosing list whose items cannot be correlated with their old versions, if any.
     uncorrelatable: Option<String>,

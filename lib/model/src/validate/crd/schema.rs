@@ -305,7 +305,8 @@ fn list_map(keys: &[Value], item_schema: &Value, path: &str, errors: &mut Errors
         let name = key.as_str().unwrap_or("");
         let property = &item_schema["properties"][name];
         let keyword_path = |field: &str| format!("{path}.items.properties[{name}].{field}");
-        // Report each message once, because every error contains a copy of all keys.
+        // Report each message only once, because every error contains a copy of the whole key list and repeated errors
+        // would waste memory.
         let mut invalid = |detail: &'static str| {
             let is_new = reported.insert(detail);
             is_new.then(|| FieldError::invalid(keys_path.clone(), keys.to_vec(), detail))

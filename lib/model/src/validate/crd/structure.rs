@@ -1,4 +1,5 @@
-//! Checks that a CRD schema is structural: every value has a type that is declared outside of logical junctors.
+//! Checks that a CRD schema is structural: every value has a type that is declared outside of logical junctors
+//! (`allOf`, `anyOf`, `oneOf` and `not`).
 
 use serde_json::{Value, json};
 
@@ -14,7 +15,8 @@ enum Level {
     Field,
 }
 
-/// Keywords that are forbidden inside logical junctors, each with the required state as worded in the error.
+/// The keywords that are forbidden inside logical junctors. Each is paired with the word that completes its error
+/// message, as in "must be empty".
 const FORBIDDEN: [(&str, &str); 11] = [
     ("type", "empty"),
     ("default", "undefined"),
@@ -241,7 +243,7 @@ fn check_nested(schema: &Value, int_or_string: bool, path: &str, errors: &mut Er
     }
 }
 
-/// Checks that every field and item used inside a logical junctor is also declared outside of it.
+/// Checks that every field and item used inside a logical junctor is also declared outside of the junctor.
 fn check_completeness(
     junctor: &Value,
     schema: &Value,

@@ -33,7 +33,7 @@ fn validation_errors(change: impl FnOnce(&mut Value)) -> Vec<String> {
     errors.iter().map(ToString::to_string).collect()
 }
 
-/// Modifies the schema of `spec` and returns the errors, with paths relative to it.
+/// Modifies the schema of the `spec` field and returns the validation errors, with paths relative to that schema.
 fn in_spec(change: impl FnOnce(&mut Value)) -> Vec<String> {
     let errors = validation_errors(|object| {
         let schema = &mut object["spec"]["versions"][0]["schema"]["openAPIV3Schema"];

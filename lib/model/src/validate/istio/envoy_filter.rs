@@ -1,5 +1,5 @@
-//! EnvoyFilter validation. Only rate limiting patches are supported; other patches are rejected with a pointer to the
-//! alternative.
+//! EnvoyFilter validation. Only rate limiting patches are supported. Any other patch is rejected with a message that
+//! suggests an alternative.
 
 use serde_json::{Map, Value};
 
@@ -70,8 +70,8 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
     }
 }
 
-/// Returns true if the filter's configuration type is a rate limit. Envoy selects a filter by that type, not by its
-/// name.
+/// Returns true if the filter's `typed_config` has the type of a rate limit filter. Envoy selects a filter by this
+/// type, not by the filter's name.
 fn is_rate_limit(filter: &Map<String, Value>) -> bool {
     let config = field(filter, "typed_config", "typedConfig").and_then(Value::as_object);
     let config_string = |name: &str| config.and_then(|it| it.get(name)).and_then(Value::as_str);

@@ -101,7 +101,8 @@ fn partial_wildcard(name: &str) -> Check {
     Ok(())
 }
 
-/// Warns about a wildcard that is only part of a label, which ServiceEntries accept.
+/// Warns about a wildcard that is only part of a DNS label, as in `*foo.example.com`. ServiceEntries accept such
+/// hostnames.
 pub fn warn_partial_wildcard(path: &str, name: &str, report: &mut Report) {
     if let Err(detail) = partial_wildcard(name) {
         report.warn(path, detail);
@@ -318,7 +319,7 @@ pub fn export_to(namespace: &str, entries: &[String], exporter: Exporter, report
     }
 }
 
-/// Returns true if two possibly wildcarded hostnames match a common name.
+/// Returns true if some name matches both hostnames. Either hostname may start with a wildcard.
 pub fn overlap(one: &str, other: &str) -> bool {
     match (one.strip_prefix('*'), other.strip_prefix('*')) {
         (Some(one), Some(other)) => one.ends_with(other) || other.ends_with(one),

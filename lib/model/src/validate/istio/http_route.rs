@@ -17,7 +17,8 @@ use crate::istio::{
 
 /// Maximum length of a regular expression that Istio sends to Envoy.
 const REGEX_MAX_BYTES: usize = 1024;
-/// Direct response size above which a warning is given. The body is copied into every proxy's configuration.
+/// The body size of a direct response above which validation warns. A large body is costly because it is copied into
+/// every proxy's configuration.
 const BODY_WARN_BYTES: usize = 100 * 1024;
 const BODY_MAX_BYTES: usize = 1024 * 1024;
 
@@ -317,7 +318,7 @@ fn percentage(percentage: Option<&Percent>, path: &str, report: &mut Report) {
         return;
     };
     let value = *value;
-    // Envoy's resolution is one in a million.
+    // The smallest fraction that Envoy can represent is one in a million, or 0.0001%.
     if !(0.0..=100.0).contains(&value) || value > 0.0 && value < 0.0001 {
         let detail = format!("percentage {value} is neither 0.0, nor in range [0.0001, 100.0]");
         report.invalid(format!("{path}.percentage.value"), value, detail);

@@ -8,7 +8,7 @@ use crate::istio::Duration;
 use crate::schema::tree::{Container, Field, Rule, Shape, Type, tree};
 use crate::status::FieldError;
 
-/// Istio's minimum duration and its precision.
+/// One millisecond, which is both the minimum and the precision of a duration in Istio.
 const MILLISECOND_NANOS: u128 = 1_000_000;
 
 pub fn check(definition: &str, object: &Value, report: &mut Report) {

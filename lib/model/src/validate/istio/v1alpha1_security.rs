@@ -10,8 +10,8 @@ use crate::istio::v1alpha1_security::{
     ServiceRoleBinding, Subject, constrained_label,
 };
 
-/// Maximum number of trigger rule combinations. Proxies get one rule for each way of choosing at most one trigger rule
-/// per issuer.
+/// Maximum number of combinations of JWT trigger rules. A combination selects at most one trigger rule for each issuer,
+/// and the proxy configuration needs a separate rule for every combination.
 const MAX_TRIGGER_COMBINATIONS: usize = 64;
 /// Constraint keys that match the workload rather than the request.
 const WORKLOAD_CONSTRAINTS: [&str; 3] = [

@@ -85,8 +85,8 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     if !all_valid {
         return;
     }
-    // When the hosts are sorted by reversed name, each wildcard is directly followed by the hosts that it covers, so
-    // one pass finds all overlaps.
+    // Sort the hosts by their names spelled backwards. Each wildcard is then directly followed by the hosts that it
+    // covers, so one pass finds all overlaps.
     let mut sorted: Vec<usize> = (0..spec.hosts.len()).collect();
     sorted.sort_by_cached_key(|index| {
         let name = &spec.hosts[*index];

@@ -1,8 +1,9 @@
-//! Dynamic Resource Allocation (DRA) on the node. Drivers prepare the devices of a pod's ResourceClaims before its
-//! containers start, and unprepare them when the last pod on this node that uses the claim has terminated.
+//! Dynamic Resource Allocation (DRA) on the node. DRA drivers prepare the devices of a pod's ResourceClaims before the
+//! pod's containers start. They unprepare a claim's devices after all pods on this node that use the claim have
+//! terminated.
 //!
-//! Claim state is checkpointed in the pod directory before a driver is called. Driver calls are idempotent, so they are
-//! repeated whenever the outcome is uncertain.
+//! The state of a claim is checkpointed in the pod directory before a driver is called. Driver calls are idempotent, so
+//! they are repeated whenever the outcome is uncertain.
 
 mod driver;
 mod resource_slices;
@@ -34,8 +35,8 @@ pub(crate) struct DraManager {
 /// The registered DRA drivers and the per-claim locks.
 #[derive(Default)]
 pub(crate) struct Claims {
-    /// Registration socket, name and client of each driver, newest last. During a driver upgrade, two entries share a
-    /// name.
+    /// The registration socket, name and client of each driver, newest last. During a driver upgrade, the old and the
+    /// new instance are both registered under the same name.
     drivers: Mutex<Vec<(PathBuf, String, Arc<Driver>)>>,
     /// Locks by claim UID.
     claim_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
@@ -67,7 +68,8 @@ impl Claims {
         found.ok_or_else(|| format!("DRA driver {name} is not registered on this node"))
     }
 
-    /// Locks a claim, because one pod may prepare it while another unprepares it.
+    /// Locks a claim. Pods can share a claim, so one pod could otherwise prepare the claim while another pod unprepares
+    /// it.
     async fn lock_claim(&self, uid: &str) -> OwnedMutexGuard<()> {
         let claim_lock = {
             let mut busy = lock(&self.claim_locks);
@@ -190,8 +192,8 @@ async fn prepare_one(
             .collect(),
         devices: Vec::new(),
     };
-    // Look up the drivers before writing the checkpoint, so that the pod can be deleted even if a driver never
-    // registers.
+    // Look up the drivers before writing the checkpoint. A driver in the checkpoint must be called when the pod is
+    // deleted, so recording a driver that never registers would block the deletion.
     let drivers = claim_state
         .drivers
         .iter()
@@ -270,7 +272,7 @@ pub(crate) fn has_claims(directory: &PodDirectory) -> bool {
     !ClaimCheckpoint::all(directory).is_empty()
 }
 
-/// Releases the claims of a terminated pod, unpreparing those that no other pod uses.
+/// Releases the claims of a terminated pod, and unprepares each claim that no other pod uses.
 pub(crate) async fn release(manager: &DraManager, directory: &PodDirectory) -> Result<(), String> {
     for claim_state in ClaimCheckpoint::all(directory) {
         let result = Box::pin(release_one(manager, directory, &claim_state)).await;

@@ -13,7 +13,8 @@ use trireme_model::ambient;
 use trireme_network::intercept::PROXY_MARK;
 
 const CONFIG_FILE: &str = "order.json";
-/// Audience of the proxy's token. Like a sidecar's, the token is valid only for the control plane, for 12 hours.
+/// The audience of the proxy's token. Like a sidecar's token, it is accepted only by the control plane and is valid for
+/// 12 hours.
 const TOKEN_AUDIENCE: &str = "istio-ca";
 const TOKEN_SECONDS: i64 = 43_200;
 const API_PORT: u16 = 443;
@@ -72,10 +73,10 @@ pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String>
 }
 
 impl ProxyConfig {
-    /// Updates the token and the CA bundle. The configuration file is written only once, and last, because the proxy
-    /// starts serving when it appears.
+    /// Updates the token and the CA bundle. The configuration file is written only once, and after the other files,
+    /// because the proxy starts serving the pod as soon as the configuration file exists.
     ///
-    /// Nothing is fsynced, because no pod network survives a power failure.
+    /// Nothing is fsynced, because the pod's network namespace does not survive a power failure either.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         let root = directory.join("root");
         create_private_dir(&root)?;

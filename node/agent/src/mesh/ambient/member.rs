@@ -1,4 +1,4 @@
-//! The task that enrolls one pod in the ambient mesh and removes it again.
+//! The task that enrolls one pod in the ambient mesh and later removes the pod from the mesh.
 
 use super::{Ambient, Enrollment, INTERCEPTED, Stage, enrollment, truncate_to_seconds};
 use crate::context::mailbox::PodMessage;
@@ -12,22 +12,22 @@ use tokio::time::timeout;
 use trireme_network::{Interception, NetworkError};
 
 /// Interval for refreshing the token and the CA bundle. A token is still valid for hours when it becomes due for
-/// renewal, so this delay is harmless.
+/// renewal, so renewing it up to one interval late is harmless.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed step.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Time to wait for the proxy before the pod's condition reports the problem.
+/// How long to wait for the node proxy to serve the pod before the pod's mesh condition reports a problem.
 const PROXY_READY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the node proxy still serves a pod after the pod's mesh condition is removed from the API, so that its
-/// clients' proxies have time to receive the change.
+/// How long the node proxy continues to serve a pod after the mesh condition is removed from the pod's status. The
+/// delay gives the proxies of the pod's clients time to observe the removal.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
 
 /// The mesh membership that the pod worker requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DesiredMembership {
     Enrolled,
-    /// The pod should leave the mesh, but its mesh condition in the API still indicates to clients that the node proxy
-    /// serves it.
+    /// The pod should leave the mesh, but its status in the API server still has the mesh condition, which tells
+    /// clients that the node proxy serves the pod.
     Withdrawn,
     Removed,
 }
@@ -141,9 +141,10 @@ impl Member {
         if self.with_enrollment(|entry, _| Ok(entry.stage == Stage::Served))? {
             return self.write_config().await;
         }
-        // Installing the interception rules resets the pod's open connections, including the proxy's connection to the
-        // control plane, so install them before the proxy starts serving. If the application is already running,
-        // install them last, so that it is not cut off while the proxy starts.
+        // Installing the interception rules resets the open connections in the pod's network namespace, including the
+        // proxy's connection to the control plane. The rules are therefore normally installed before the proxy starts
+        // serving the pod. If the application is already running, they are installed last instead, so that the
+        // application keeps its network access while the proxy starts.
         let joined = async {
             if !self.is_running {
                 self.intercept().await?;
@@ -166,7 +167,8 @@ impl Member {
     }
 
     async fn intercept(&self) -> Result<(), String> {
-        // Create the directory first: after an agent restart, it indicates that rules may be installed.
+        // Create the enrollment directory before installing the rules. After an agent restart, the directory shows that
+        // the pod may have interception rules.
         self.with_enrollment(|_, directory| enrollment::create_private_dir(directory))?;
         let rules = Interception {
             by_mark: true,

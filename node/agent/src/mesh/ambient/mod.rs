@@ -1,8 +1,9 @@
 //! Ambient mode: redirects the connections of enrolled pods through one proxy per node, without sidecars.
 //!
-//! A pod worker derives the desired membership from labels. One task per enrolled pod (`member`) writes the proxy
-//! configuration (`enrollment`), installs the interception rules and waits until the proxy serves the pod. `process`
-//! keeps the proxy running while any pod is configured, and `namespaces` watches which namespaces enroll their pods.
+//! A pod worker decides from labels whether its pod should be in the mesh. One task per enrolled pod (`member`) writes
+//! the proxy configuration (`enrollment`), installs the interception rules and waits until the proxy serves the pod.
+//! `process` keeps the proxy running while any pod has a proxy configuration, and `namespaces` watches the namespaces
+//! that are labelled for ambient mode.
 //!
 //! ```text
 //! mesh/namespaces.json              the labelled namespaces, for starting without an API server
@@ -10,9 +11,10 @@
 //! mesh/proxy.{sock,pid,log}
 //! ```
 //!
-//! Invariants: no container of an enrolled pod starts before its rules are active. A running pod gets its rules once
-//! the proxy serves it. The rules stay while the proxy is down, so that connections fail instead of bypassing it. The
-//! pod condition, which clients use to choose mTLS, is true only while the rules are active.
+//! Invariants: no container of an enrolled pod starts before the pod's interception rules are active. A pod that is
+//! already running gets its rules only after the proxy has started to serve it. The rules remain installed while the
+//! proxy is down, so that connections fail instead of bypassing the proxy. The pod's mesh condition, from which clients
+//! decide whether to use mTLS, is true only while the rules are active.
 
 mod enrollment;
 mod member;
@@ -39,19 +41,20 @@ use tokio_util::sync::CancellationToken;
 use trireme_model::ambient::{self, Candidate};
 use trireme_node_lifecycle::{Instance, PodRuntime, SandboxState, manifest};
 
-/// How long a container start waits for the proxy before it fails with the cause and is retried.
+/// How long a container start waits for the node proxy. After this timeout, the start fails with an error that states
+/// the cause, and is retried later.
 const ENROLLMENT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Marker file that exists in an enrollment's directory while the pod's rules are active.
+/// The marker file that exists in an enrollment's directory while the pod's interception rules are active.
 const INTERCEPTED: &str = "intercepted";
 
 /// The state of a pod's enrollment.
 #[derive(Clone, Debug, PartialEq)]
 enum Stage {
-    /// The pod is joining. Contains the cause if it has been blocked for a while.
+    /// The pod is joining the mesh. If joining has been blocked for a while, the variant contains the cause.
     Joining(Option<String>),
     Served,
-    /// The pod is leaving. Its rules may still be active, but its mesh condition is removed so that clients do not rely
-    /// on them.
+    /// The pod is leaving the mesh. Its interception rules may still be active, but its mesh condition is removed so
+    /// that clients no longer expect the node proxy to serve the pod.
     Leaving,
 }
 
@@ -70,14 +73,16 @@ pub(crate) struct Ambient {
     pods: Arc<PodIndex>,
     services: watch::Receiver<Arc<Services>>,
     directory: PathBuf,
-    /// Namespaces that enroll their pods.
+    /// The namespaces that are labelled for ambient mode, which enrolls their pods.
     namespaces: watch::Sender<BTreeSet<String>>,
-    /// Enrollments by pod UID. Their files change only while this channel's lock is held.
+    /// Enrollments by pod UID. The files of an enrollment are modified only while the internal lock of this watch
+    /// channel is held.
     enrollments: watch::Sender<BTreeMap<String, Enrollment>>,
     /// Names of the enrollments that have a proxy configuration on disk.
     configs: watch::Sender<BTreeSet<String>>,
     proxy_status: watch::Sender<process::ProxyStatus>,
-    /// The proxy's tokens, separate from the projected tokens that pod workers renew.
+    /// The service account tokens for the node proxy. They are cached separately from the projected tokens that pod
+    /// workers renew.
     tokens: Tokens,
 }
 
@@ -106,7 +111,8 @@ fn candidate(pod: &Pod) -> Candidate<'_> {
     }
 }
 
-/// Returns true if the pod was enrolled by its namespace at creation and has not opted out.
+/// Returns true if the pod's namespace was labelled for ambient mode when the pod was created, and the pod has not
+/// opted out.
 fn was_enrolled_at_creation(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();
     annotations.is_some_and(|all| all.contains_key(ambient::ENROLLED_AT_CREATION))
@@ -205,7 +211,8 @@ impl Ambient {
         })
     }
 
-    /// Returns the name of the pod's enrollment, creating one unless it was restored from the previous agent.
+    /// Returns the name of the pod's enrollment. Creates the enrollment unless it was restored from the previous agent
+    /// process.
     fn enroll(&self, uid: &str) -> String {
         let mut name = String::new();
         self.enrollments.send_modify(|all| {
@@ -224,7 +231,8 @@ impl Ambient {
         self.directory.join("pods").join(name)
     }
 
-    /// Removes the pod from the proxy. Its rules are already removed, or disappear with its network namespace.
+    /// Removes the pod from the node proxy. The pod's interception rules are not touched: they have already been
+    /// removed, or they disappear with the pod's network namespace.
     pub fn release(&self, uid: &str) {
         self.release_if(uid, |_| true);
     }
@@ -253,7 +261,7 @@ pub(crate) struct WorkerState<'a> {
     pub directory: &'a PodDirectory,
     pub sender: &'a mpsc::Sender<PodMessage>,
     pub membership: &'a mut Option<Membership>,
-    /// The worker's tasks. The task that keeps the pod enrolled is added to them.
+    /// The worker's task set. The task that keeps the pod enrolled is spawned in this set.
     pub tasks: &'a mut JoinSet<()>,
 }
 
@@ -308,8 +316,8 @@ pub(crate) async fn wait_until_intercepted(
     uid: &str,
     attempt: u32,
 ) -> Result<(), String> {
-    // A container restart must not depend on the API server, so only the first attempt checks for a stale namespace
-    // cache.
+    // Checking whether the cached namespace labels are stale requires the API server. A container restart must not
+    // depend on the API server, so only the container's first start makes this check.
     let may_be_stale = attempt == 0 && was_enrolled_at_creation(pod);
     if !ambient.should_enroll(pod) && !may_be_stale {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Watches the namespaces that are labelled for ambient mode. A node is authorized to see only these.
+//! Watches the namespaces that are labelled for ambient mode. A node is not authorized to see any other namespaces.
 
 use super::{Ambient, enrollment};
 use crate::context::mailbox::PodMessage;
@@ -34,7 +34,8 @@ async fn list(ambient: &Ambient) -> Result<BTreeSet<String>, Error> {
         .collect())
 }
 
-/// Lists the namespaces, retrying until it succeeds. API servers of the first release deny this request to nodes.
+/// Lists the ambient mode namespaces, retrying until the request succeeds. API servers that run the first Trireme
+/// release do not authorize nodes to make this request.
 async fn list_with_retry(ambient: &Ambient) -> BTreeSet<String> {
     loop {
         match list(ambient).await {

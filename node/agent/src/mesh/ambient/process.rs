@@ -24,9 +24,10 @@ const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 /// Poll interval for a new proxy's socket, until `START_TIMEOUT`.
 const SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The only environment variables that the proxy inherits, because Telemetry tags can read its environment.
+/// The only environment variables that the proxy inherits from the agent. The list is restricted because custom tags in
+/// a Telemetry resource can expose the proxy's environment variables.
 const INHERITED_ENV: [&str; 2] = ["PROXY_LOG", "LD_LIBRARY_PATH"];
-/// The proxy's OOM score adjustment. It equals a container shim's, because many pods depend on the proxy.
+/// The proxy's OOM score adjustment. It is as low as that of a container shim, because many pods depend on the proxy.
 const OOM_SCORE: &str = "-998";
 
 /// The latest status that the proxy reported.
@@ -85,7 +86,8 @@ pub(super) async fn supervise(ambient: &Ambient) {
 
 /// Connects to the running proxy, or starts one, and communicates with it until it exits.
 async fn connect_or_start(ambient: &Ambient) -> io::Result<()> {
-    // Go through the directory's file descriptor, because its path may exceed the socket address limit.
+    // Address the socket through the directory's file descriptor, because the real path may exceed the length limit of
+    // a Unix socket address.
     let directory = File::open(&ambient.directory)?;
     let address = format!("/proc/self/fd/{}/proxy.sock", directory.as_raw_fd());
     if let Ok(stream) = UnixStream::connect(&address).await {
@@ -128,8 +130,8 @@ async fn run_session(ambient: &Ambient, mut stream: UnixStream) -> io::Result<()
     }
 }
 
-/// Starts the proxy in its own process group and its own cgroup below the node's. It survives an agent restart, but
-/// stops with the node.
+/// Starts the proxy in its own process group, and in its own cgroup below the node's cgroup. The proxy survives an
+/// agent restart, but is stopped when the whole node is stopped.
 fn start(ambient: &Ambient) -> io::Result<Child> {
     let directory = &ambient.directory;
     let cgroup = Cgroup::new(format!(
@@ -162,7 +164,7 @@ fn start(ambient: &Ambient) -> io::Result<Child> {
             child.start_kill()?;
             return Err(io::Error::other(error));
         }
-        // Best effort: this needs a capability that a containerized agent may lack.
+        // Best effort: lowering the OOM score requires a capability that the agent may lack if it runs in a container.
         let _ = std::fs::write(format!("/proc/{pid}/oom_score_adj"), OOM_SCORE);
     }
     Ok(child)

@@ -1,5 +1,5 @@
-//! The L2 announcer: answers ARP requests for load balancer IPs. It runs on a dedicated thread, so that a busy agent
-//! does not make its node appear dead to its peers.
+//! The L2 announcer: answers ARP requests for load balancer IPs. It runs on a dedicated thread, so that its replies are
+//! not delayed when the agent is busy. Delayed replies would make other nodes consider this node dead.
 
 use super::derive::Assignment;
 use super::message::{Kind, MAX_ADDRESSES, MAX_MESSAGE_BYTES, Message};
@@ -114,7 +114,8 @@ impl Announcer {
         }
     }
 
-    /// Executes an election effect. `source_mac` is the MAC address of the host whose packet caused it, if any.
+    /// Executes an action (`Effect`) that the election requested. If a packet caused the action, `source_mac` is the
+    /// MAC address of the host that sent the packet.
     fn execute(&self, state: &mut State, effect: Effect, source_mac: Option<MacAddress>) {
         let event = match effect {
             Effect::Probe {
@@ -239,7 +240,7 @@ impl State {
         self.election.holds(address) && links.any(|link| self.links.contains_key(link))
     }
 
-    /// Queries every node that outranks this one for some address, batching the addresses per node.
+    /// For each address, queries the nodes that rank higher than this node. The queries to the same node are batched.
     fn query_peers(&mut self) {
         let mut queries: BTreeMap<SocketAddr, Vec<(IpAddr, bool)>> = BTreeMap::new();
         for (address, assignment) in self.assignments.iter() {
@@ -346,7 +347,7 @@ impl State {
         match self.links.get(&link)?.receive() {
             Ok(packet) => packet,
             Err(error) => {
-                // The socket is reopened shortly if the link still exists.
+                // Drop the socket. It is reopened shortly if the network interface still exists.
                 tracing::debug!(link, %error, "failed to receive an ARP packet");
                 self.links.remove(&link);
                 None
@@ -384,7 +385,8 @@ impl State {
                 let effect = self.election.on_announcement(address, comes_first, now_ms);
                 effect.into_iter().collect()
             }
-            // Ignore the ARP reply that is part of a gratuitous announcement. Only the request part carries a rank.
+            // A gratuitous ARP announcement consists of a request and a reply. Ignore the reply, because only the
+            // request carries the sender's rank.
             None if packet.is_announcement() && !packet.is_request() => Vec::new(),
             None => self.election.on_foreign_claim(address, now_ms),
         }

@@ -66,12 +66,12 @@ pub(super) struct L2Config {
 /// This node's network interfaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Links {
-    /// Interface index by on-link address.
+    /// For each address that is on a directly connected subnet, the index of the interface on that subnet.
     pub on_link: BTreeMap<Ipv4Addr, u32>,
     pub by_name: BTreeMap<String, u32>,
 }
 
-/// An address that this node announces or is a standby for.
+/// This node's assignment for a load balancer IP, either as the announcer or as a standby.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub rank: u8,
@@ -155,9 +155,9 @@ pub(super) fn assignments(
     owners.iter().filter_map(assignment).collect()
 }
 
-/// Returns a predicate for the nodes that may announce an address, and the interfaces on which this node announces it.
-/// If the interface list is `None`, the interface on the address's subnet is used. The whole result is `None` if this
-/// node may not announce the address.
+/// Returns `None` if this node may not announce the address. Otherwise returns a predicate that selects the nodes that
+/// may announce the address, and the interfaces on which this node announces it. An interface list of `None` means the
+/// interface on the address's subnet.
 fn allowed_announcers<'a>(
     address: Ipv4Addr,
     config: &'a L2Config,
@@ -197,8 +197,9 @@ fn allowed_announcers<'a>(
     Some((allowed, interfaces))
 }
 
-/// Returns a node's rendezvous hash for an address. Every node computes the same value, and it differs per address,
-/// which spreads the addresses. Adding or removing a node does not reorder the others.
+/// Returns a node's rendezvous hash for an address, which determines the node's rank. Every node computes the same
+/// value. The hash depends on the address, so the addresses are spread across the nodes. Adding or removing a node does
+/// not change the order of the other nodes.
 fn rendezvous_hash(node: &str, address: Ipv4Addr) -> u64 {
     // FNV-1a followed by the splitmix64 finalizer, which mixes all bits.
     let bytes = node.bytes().chain(address.octets());

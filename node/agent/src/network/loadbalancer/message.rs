@@ -1,7 +1,7 @@
-//! Wire format of L2 election messages, with which nodes query each other for the addresses that they announce.
+//! Wire format of L2 election messages. Nodes use these messages to ask each other which addresses they announce.
 //!
-//! A reply must echo the query's random nonce, so an off-path host cannot forge one. Addresses are encoded as IPv6, and
-//! IPv4 addresses as IPv4-mapped.
+//! A reply must echo the query's random nonce, so an off-path host cannot forge a reply. All addresses are encoded as
+//! IPv6 addresses; an IPv4 address uses the IPv4-mapped form.
 
 use std::net::{IpAddr, Ipv6Addr};
 

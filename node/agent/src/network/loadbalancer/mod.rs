@@ -28,7 +28,7 @@ use trireme_node_lifecycle::EventType;
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 /// Interval for polling the host's interfaces, whose changes are not watched.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval for retrying until the API server serves the MetalLB resources.
+/// Interval between checks of whether the API server serves the MetalLB resources yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Capacity of the announcer's event queue. It is large enough for the events of a node that announces every address of
 /// a pool while the API server is unreachable.
@@ -193,8 +193,8 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             () = tokio::time::sleep_until(due) => {
                 due = Instant::now() + RESYNC_INTERVAL;
                 let view = services.borrow_and_update().clone();
-                // Wait for the full Service list, because a partial one would withdraw addresses that are being
-                // announced.
+                // Wait for the complete list of Services. With a partial list, the node would stop announcing the
+                // addresses of the Services that are still missing.
                 if view.is_synced() {
                     ip_owners = owners(&view);
                     let nodes = candidates.borrow_and_update().clone();

@@ -205,8 +205,9 @@ impl Port {
     }
 }
 
-/// Computes the rules of one IP family for this node's pods. They cover all policies in those pods' namespaces, even
-/// policies that select no local pod, so that adding or removing a pod needs no new rules.
+/// Computes the rules of one IP family for this node's pods. The rules cover all policies in the namespaces of those
+/// pods, including policies that currently select no local pod. Adding or removing a pod in such a namespace therefore
+/// requires no new rules.
 pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
     let remote_pods = cluster
         .all
@@ -267,7 +268,8 @@ pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
     }
 }
 
-/// Assigns an index to each distinct peer group and named port, so that equal ones share a set.
+/// Assigns an index to each distinct peer group and named port, so that all policies that refer to the same group or
+/// port share one kernel set.
 struct SetInterner<'a> {
     cluster: &'a ClusterState,
     pods: Vec<&'a PolicyPod>,

@@ -25,12 +25,12 @@ use trireme_node_lifecycle::SandboxState;
 
 /// Minimum debounce delay for API changes. Changes of local pods are applied immediately.
 const MIN_DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
-/// The debounce delay is at least this multiple of the last sync's duration, which limits the cost to 20% of a CPU in a
-/// large cluster.
+/// The debounce delay is at least this multiple of the last sync's duration. Debounced syncs then run for at most one
+/// fifth of the time, so they use at most 20% of a CPU even in a large cluster.
 const DEBOUNCE_FACTOR: u32 = 4;
 /// Delay before retrying a failed API request or kernel update.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval for checking that the rules still exist, since another process may remove them.
+/// Interval for checking that the kernel rules still exist, because another process may have removed them.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a new pod waits for its policy rules to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ struct LocalPods {
 /// NetworkPolicy state shared with the pod workers.
 pub(crate) struct Policies {
     local_pods: watch::Sender<LocalPods>,
-    /// The latest generation of local pods that the kernel rules include.
+    /// The latest generation of `local_pods` that has been applied to the kernel rules.
     applied_generation: watch::Sender<u64>,
 }
 
@@ -108,7 +108,7 @@ fn subject(pod: &Pod, addresses: Addresses) -> Option<PolicyPod> {
     PolicyPod::at(addresses, &pod.write().ok()?)
 }
 
-/// Watches of all pods and namespaces, which policies may select as peers.
+/// Cluster-wide watches of pods and namespaces, which are needed because policies can select them as peers.
 struct PeerWatches {
     _informers: [Informer; 2],
     pods: mpsc::Receiver<Change>,
@@ -255,8 +255,8 @@ impl State {
     }
 }
 
-/// Waits until the API server serves NetworkPolicies. Servers of the first release do not; pods then start without
-/// waiting, and existing rules stay.
+/// Waits until the API server serves NetworkPolicies. API servers that run the first Trireme release do not serve them.
+/// In that case, pods start without waiting for policy rules, and the existing kernel rules stay in place.
 async fn wait_until_served(network: &NodeNetwork) {
     let options = ListOptions::default();
     loop {

@@ -17,7 +17,8 @@ pub(super) fn port_number(value: Option<i32>) -> Option<u16> {
         .filter(|port| *port > 0)
 }
 
-/// Returns the Service's cluster IPs that parse as `T`: one IP family, or both for `IpAddr`.
+/// Returns the Service's cluster IPs that parse as `T`. `Ipv4Addr` or `Ipv6Addr` selects one IP family, and `IpAddr`
+/// selects both.
 fn addresses<T: FromStr + PartialEq>(service: &Service) -> Vec<T> {
     let spec = service.spec.as_ref();
     let mut found: Vec<T> = Vec::new();
@@ -41,7 +42,8 @@ pub(super) fn is_headless(service: &Service) -> bool {
         .is_some_and(|ip| ip == "None")
 }
 
-/// Returns true if another service proxy handles the Service. It still gets DNS records and environment variables.
+/// Returns true if another service proxy handles the Service. Such a Service still gets DNS records and environment
+/// variables.
 pub(super) fn has_other_proxy(service: &Service) -> bool {
     let labels = service.metadata.labels.as_ref();
     labels.is_some_and(|it| it.contains_key("service.kubernetes.io/service-proxy-name"))

@@ -18,11 +18,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_node_lifecycle::EventType;
 
-/// Limit on concurrent connections per port; further ones wait. Each carries one short request.
+/// Limit on concurrent connections per port. Further connections wait to be accepted. Each connection carries one short
+/// request.
 const MAX_CONNECTIONS: usize = 64;
-/// Maximum lifetime of a connection, longer than load balancers wait for a response.
+/// Maximum lifetime of a connection. It is longer than the time that load balancers wait for a health check response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before retrying a port that could not be served.
+/// Delay before retrying a health check port on which the agent failed to listen.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 fn ports(view: &Services) -> BTreeSet<(u16, Key)> {

@@ -1,4 +1,4 @@
-//! `hostPort` mappings, implemented as entries of the Service map.
+//! `hostPort` mappings. They are implemented as additional entries in the kernel map that holds the Service rules.
 
 use super::derive::port_number;
 use k8s_openapi::api::core::v1::Pod;

@@ -193,7 +193,8 @@ pub(crate) async fn run(
         }
         let deadline = tokio::time::sleep_until(last_sync + MIN_SYNC_INTERVAL);
         tokio::pin!(deadline);
-        // Check the clock first, because even an expired timer waits for the next timer tick.
+        // Check the elapsed time before awaiting the timer, because even a timer that has already expired does not
+        // complete until the next timer tick.
         while last_sync.elapsed() < MIN_SYNC_INTERVAL {
             tokio::select! {
                 () = &mut deadline => break,
@@ -203,7 +204,8 @@ pub(crate) async fn run(
         }
         last_sync = Instant::now();
         let view = Arc::new(current.clone());
-        // Wait for the full lists, because partial ones would remove rules that are still in use.
+        // Wait for the complete lists of Services and EndpointSlices. A sync with partial lists would remove rules that
+        // are still in use.
         if view.is_synced() {
             kernel_sender.send_replace(view.clone());
             let last = published.view.borrow().clone();
@@ -233,7 +235,7 @@ struct KernelRules {
 }
 
 impl KernelRules {
-    /// Syncs the rules and returns those that were skipped because of conflicts.
+    /// Syncs the kernel rules and returns the rules that were skipped because of conflicts.
     fn sync(
         &mut self,
         ipv4: &[Arc<ServiceRule>],
@@ -289,7 +291,8 @@ async fn sync_rules_loop(
                 state.ipv6 = state.ipv6.or_else(|| ipv6_service_rules(cidrs));
                 ipv6 = ipv6_rules.rules(&view, topology);
             }
-            // Host ports go last, so that a Service wins a conflict over an address and port.
+            // Add the host port rules last, so that a Service takes precedence if it uses the same address and port as
+            // a host port.
             for ports in host_ports.borrow_and_update().values() {
                 ipv4.extend(ports.ipv4.iter().cloned().map(Arc::new));
                 ipv6.extend(ports.ipv6.iter().cloned().map(Arc::new));
@@ -350,8 +353,8 @@ fn ipv4_service_rules(network: &NodeNetwork, pod_cidr: Cidr) -> Option<ServiceRu
 
 fn ipv6_service_rules(cidrs: Ipv6Cidrs) -> Option<ServiceRules<Ipv6Addr>> {
     Some(ServiceRules::new(ServiceRulesConfig {
-        // Use the node's address in its pod CIDR even if the host has an IPv6 address, because all pods have a route to
-        // it.
+        // Use the address that the node has within its own pod CIDR, even if the host has another IPv6 address, because
+        // all pods have a route to the address in the pod CIDR.
         node_ip: AddressPool::node_address(cidrs.pods)?,
         pod_cidr: cidrs.pods,
         cluster_cidr: cidrs.cluster,

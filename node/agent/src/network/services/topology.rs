@@ -118,8 +118,8 @@ fn usable_endpoints<'a, A: Address>(
     usable
 }
 
-/// Returns the ready endpoints that are hinted for this node, or else for its zone. Returns `None` if an endpoint lacks
-/// hints or none matches, in which case all endpoints are used.
+/// Returns the ready endpoints whose topology hints name this node or, failing that, this node's zone. Returns `None`
+/// if any endpoint lacks hints or if no hint matches. The caller then uses all endpoints.
 fn filter_by_hints<A: Address>(
     usable: &EndpointMap<'_, A>,
     topology: NodeTopology<'_>,
@@ -168,8 +168,9 @@ pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
     select("IPv4").max(select("IPv6"))
 }
 
-/// Returns the nodes that can receive a Service's traffic under the `Local` policy: those with a ready endpoint or, if
-/// there are none, with a terminating endpoint that is still serving.
+/// Returns the nodes that can receive a Service's traffic under the `Local` traffic policy. These are the nodes with a
+/// ready endpoint. If no node has a ready endpoint, they are the nodes with a terminating endpoint that is still
+/// serving.
 pub(crate) fn endpoint_nodes<'a>(services: &'a Services, key: &Key) -> BTreeSet<&'a str> {
     let slices = services.slices_of(key);
     let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
@@ -196,7 +197,8 @@ mod tests {
         ("default".to_owned(), "web".to_owned())
     }
 
-    /// Builds endpoints from their last address octet: 1 and 2 on n1 and 3 on n2, all in zone z1; 4 on n3 in z2.
+    /// Builds a Service whose endpoints are given by the last octet of their addresses. Endpoints 1 and 2 are on node
+    /// n1 and endpoint 3 is on n2, all in zone z1. Endpoint 4 is on n3, in zone z2.
     fn services(endpoints: &[(u8, Value)]) -> Services {
         let nodes = ["", "n1", "n1", "n2", "n3"];
         let endpoints = endpoints.iter().map(|(last, more)| {

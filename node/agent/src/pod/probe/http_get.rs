@@ -35,7 +35,8 @@ impl Url<'_> {
         host_port(self.host, self.port)
     }
 
-    /// Resolves a `Location` header against this URL (RFC 3986 §5.2). Returns `None` if it points to another host.
+    /// Resolves a `Location` header against this URL (RFC 3986 §5.2). Returns `None` if the location is on another
+    /// host.
     fn resolve_redirect(&self, location: &str) -> Option<Self> {
         let location = location.split('#').next()?;
         let mut next = self.clone();

@@ -34,7 +34,7 @@ pub(crate) struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// Connects to an address. Connections to the pod's own IP bypass its proxy.
+    /// Connects to an address. A connection to the pod's own IP bypasses the pod's mesh proxy.
     async fn connect(&self, address: &str) -> std::io::Result<TcpStream> {
         let pod_address = address
             .parse()
@@ -46,7 +46,8 @@ impl Target<'_> {
                     SocketAddr::V4(_) => TcpSocket::new_v4()?,
                     SocketAddr::V6(_) => TcpSocket::new_v6()?,
                 };
-                // The node's rules give marked connections a source address that the pod's interception rules exempt.
+                // The node's packet rules rewrite the source address of a connection with this mark. The pod's
+                // interception rules do not redirect connections from that source address.
                 setsockopt(&socket, sockopt::Mark, &PROBE_MARK)?;
                 socket.connect(to).await
             }

@@ -11,7 +11,8 @@ use trireme_model::typed::Typed;
 use trireme_model::volumes::{attachment_name, status_name};
 use trireme_node_lifecycle::csi::may_mount;
 
-/// The kubelet's attach timeout. The controller continues afterwards, and the pod's next attempt picks up the result.
+/// How long to wait for a volume to be attached, as in the kubelet. The controller continues to attach the volume after
+/// the timeout, so the pod's next mount attempt finds the result.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn name(request: &MountRequest<'_>) -> String {
@@ -47,7 +48,7 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
             Ok(reported) => reported.get(&volume_name).copied().unwrap_or_default(),
             Err(_) => return false,
         };
-        // An older Node version may show an attachment from an earlier use of the volume.
+        // Ignore Node versions older than `since`, which may list an attachment from an earlier use of the volume.
         let is_attached = |node: &Node| version(node) >= since && may_mount(node, &volume_name);
         let attached = node.wait_for(|node| node.as_deref().is_some_and(is_attached));
         attached.await.is_ok()

@@ -8,7 +8,7 @@ use trireme_client::PatchType;
 use trireme_model::kinds;
 use trireme_proto::csi::NodeGetInfoResponse;
 
-/// Annotation that maps driver names to the drivers' IDs for this node.
+/// The Node annotation that maps each CSI driver's name to the ID by which that driver knows this node.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
 /// `NodeGetInfo` responses by driver name.
@@ -58,7 +58,8 @@ fn labels(node: &Node, infos: &DriverInfos) -> Map<String, Value> {
     labels
 }
 
-/// Returns true if the Node's annotation lists the current drivers. A recreated Node does not.
+/// Returns true if the Node's annotation lists the current drivers. Returns false after the Node object has been
+/// recreated, because the new object lacks the annotation.
 pub(super) fn is_published(node: &Node, infos: &DriverInfos) -> bool {
     let annotations = node.metadata.annotations.as_ref();
     annotations.and_then(|annotations| annotations.get(NODE_IDS)) == node_ids(infos).as_ref()
@@ -81,7 +82,8 @@ pub(super) async fn write(
         .patch(kind, "", name, "", PatchType::Merge, &object)
         .await;
     match patched {
-        // A driver's node ID or topology keys changed. Entries are immutable, so remove them and add them again.
+        // A driver's node ID or topology keys changed. The driver entries in a CSINode are immutable, so remove the
+        // changed entries and add them again.
         Err(error) if error.is_invalid() => {
             let stored = client.get(kind, "", name).await?;
             let mut retained = stored["spec"]["drivers"]

@@ -13,7 +13,8 @@ use trireme_proto::csi::{
     NodeUnstageVolumeRequest,
 };
 
-/// The kubelet's timeout for a CSI volume operation. The driver may continue afterwards, and the call is retried.
+/// Timeout for a CSI volume operation, as in the kubelet. The driver may continue the operation after the timeout, and
+/// the node retries the call.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A driver's node capabilities.

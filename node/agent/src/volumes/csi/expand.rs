@@ -179,7 +179,7 @@ async fn expand_volume(
             manager.context.events.pod(&snapshot.pod, record);
             Ok(())
         }
-        // The watch delivers the newer version or the deletion.
+        // The PVC was modified or deleted. No retry is needed, because the watch reports that change.
         Err(error) if error.is_conflict() || error.is_not_found() => Ok(()),
         Err(error) => Err(error.to_string()),
     }

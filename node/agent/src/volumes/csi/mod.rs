@@ -1,8 +1,9 @@
 //! Container Storage Interface (CSI): mounts volumes through drivers that run in pods on this node.
 //!
-//! `registration` tracks the drivers and publishes them, and `driver` is the gRPC client. This module sequences a
-//! volume's steps: the driver's controller attaches it to the node, then it is staged once and published to each pod.
-//! CSI calls are idempotent, so they are repeated whenever the outcome is uncertain.
+//! `registration` tracks the drivers and reports them to the API server, and `driver` is the gRPC client. This module
+//! runs the steps for a volume in order: the driver's controller attaches the volume to the node, the volume is staged
+//! once on the node, and it is then published to each pod. CSI calls are idempotent, so they are repeated whenever the
+//! outcome is uncertain.
 
 mod attachment;
 mod csi_node;
@@ -47,8 +48,8 @@ use trireme_proto::csi::{
 
 /// A step that takes longer than this is reported in a pod event.
 const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(15);
-/// How long cleanup waits for a driver to register after a reboot. Nothing is mounted after a reboot, so cleanup then
-/// proceeds without the driver.
+/// How long volume cleanup waits for a driver to register again after a reboot. When the timeout expires, cleanup
+/// proceeds without the driver, which is safe because no mount survives a reboot.
 const REREGISTRATION_TIMEOUT: Duration = Duration::from_secs(300);
 /// The key under which a driver receives the pod's service account tokens.
 const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
@@ -60,9 +61,11 @@ pub(crate) struct Drivers {
     volume_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// The tasks that watch PVCs for expansion, by pod UID and volume name.
     expansion_watches: Mutex<BTreeMap<(String, String), JoinHandle<()>>>,
-    /// The volumes reported in `volumesInUse`, each with the Node's resource version that first included it.
+    /// The volumes reported in `volumesInUse`. Each volume maps to the resource version of the first Node status that
+    /// listed the volume.
     reported: watch::Sender<BTreeMap<String, u64>>,
-    /// Service account tokens for the drivers' `tokenRequests`. Drivers get renewed ones through `requiresRepublish`.
+    /// Service account tokens for the drivers' `tokenRequests`. A driver that sets `requiresRepublish` receives renewed
+    /// tokens when its volumes are republished.
     pub(super) tokens: Tokens,
     started_at: Instant,
 }
@@ -79,11 +82,12 @@ impl Drivers {
         }
     }
 
-    /// Returns `volumesInUse` for the next node status. A volume that is missing from this list may be detached as a
-    /// result, so it cannot be mounted until a later status includes it.
+    /// Returns `volumesInUse` for the next node status. The controller may detach any volume that this list omits. An
+    /// omitted volume therefore cannot be mounted until a later node status lists it.
     pub fn in_use(&self, node: &Path) -> BTreeSet<String> {
         let mut used = BTreeSet::new();
-        // Read under the channel's lock, so that no waiter sees a stale report.
+        // Compute the list while holding the watch channel's lock, so that a waiting mount never sees a volume as
+        // reported after it has been omitted from the list.
         self.reported.send_modify(|reported| {
             used = remote::in_use(node);
             reported.retain(|name, _| used.contains(name));
@@ -119,7 +123,7 @@ impl Drivers {
     }
 }
 
-/// Returns the spec of a driver's CSIDriver object, or `None` if it has none.
+/// Returns the spec of a driver's CSIDriver object, or `None` if the driver has no CSIDriver object.
 pub(super) async fn driver_spec(
     manager: &VolumeManager,
     name: &str,

@@ -42,7 +42,7 @@ pub(crate) async fn connect(
     })
 }
 
-/// The drivers' node info, and the version of it that was last published.
+/// The current node info of each driver, and the node info that was last published to the API server.
 #[derive(Default)]
 pub(crate) struct DriverRegistry {
     infos: DriverInfos,
@@ -62,7 +62,8 @@ impl DriverRegistry {
 
     /// Publishes the drivers if they changed. `all_queried` is true if no registration is in progress.
     pub async fn publish(&mut self, manager: &VolumeManager, all_queried: bool) {
-        // After a restart, wait until all sockets were queried, so that existing drivers are not unpublished.
+        // After an agent restart, wait until all registration sockets have been queried. Publishing earlier would
+        // remove drivers that are still running but have not been queried yet.
         let is_complete = self.published.is_some() || all_queried;
         let node = manager
             .context

@@ -1,5 +1,5 @@
-//! Periodic `NodePublishVolume` calls for drivers that set `requiresRepublish`, whose volume content changes, for
-//! example certificates.
+//! Periodic `NodePublishVolume` calls for CSI drivers that set `requiresRepublish`. Such drivers provide volume content
+//! that changes over time, such as certificates.
 
 use super::{MountRequest, driver_spec};
 use crate::context::pod_index::PodSnapshot;

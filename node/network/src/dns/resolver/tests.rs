@@ -46,8 +46,8 @@ fn snapshot() -> Snapshot {
                     endpoint("10.42.1.6", None),
                 ],
             ),
-            // A second Service with the pods of `db`. It gives one of them another hostname, and two other endpoints
-            // share a hostname.
+            // A second Service that selects the same pods as `db`. It gives one of those pods a different hostname, and
+            // it has two more endpoints that share a hostname.
             service(
                 "mirror",
                 ServiceAddress::Headless,

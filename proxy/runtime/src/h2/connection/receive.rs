@@ -10,8 +10,8 @@ use crate::h2::frame::{self, Head, Reason, flag, kind, setting};
 use crate::h2::message::{Block, MessageError};
 use crate::h2::stream::Lost;
 
-/// Maximum number of CONTINUATION frames in one header block. 60 KiB of headers needs fewer, and floods of empty frames
-/// are an attack (CVE-2024-27316).
+/// Maximum number of CONTINUATION frames in one header block. Even 60 KiB of headers needs fewer frames. The limit
+/// stops attacks that send a flood of empty CONTINUATION frames (CVE-2024-27316).
 const MAX_CONTINUATIONS: u32 = 16;
 /// Amount by which an encoded header block may exceed the decoded header size limit. Encoding normally shrinks fields.
 const BLOCK_OVERHEAD_BYTES: usize = 16 * 1024;
@@ -164,8 +164,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Handles a frame for a closed stream. It is ignored if the stream was reset locally and the peer may not have
-    /// seen the reset yet.
+    /// Handles a frame for a closed stream. The frame is ignored if the stream was reset locally and the peer may not
+    /// have seen the reset yet.
     fn closed_stream_frame(&mut self, stream_id: u32) -> Result<(), FrameError> {
         if self.role == Role::Client
             || self.resets.contains(&stream_id)
@@ -237,8 +237,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Handles a complete header block. It is always decoded, even for a closed stream, to keep the HPACK tables in
-    /// sync.
+    /// Handles a complete header block. The block is always decoded, even for a closed stream, to keep the HPACK tables
+    /// in sync.
     fn block(&mut self, stream_id: u32, end_stream: bool, bytes: &[u8]) -> Result<(), FrameError> {
         let mut block = Block::new(self.options.limits);
         self.decoder
@@ -291,7 +291,8 @@ impl Connection {
         block: Block,
     ) -> Result<(), FrameError> {
         if self.goaway_sent.is_some_and(|last| stream_id > last) {
-            // The stream is above the GOAWAY's last stream ID, so the peer will retry it on another connection.
+            // The stream's ID is above the last stream ID in the GOAWAY, so the peer will retry the request on another
+            // connection.
             return Ok(());
         }
         self.last_peer_stream = stream_id;
@@ -513,7 +514,8 @@ impl Connection {
         if self.blocked.is_empty() {
             stream.wake();
         } else if !std::mem::replace(&mut stream.blocked, true) {
-            // Queue the stream so that it does not overtake those already waiting for the connection window.
+            // Queue the stream so that it does not overtake the streams that are already waiting for the connection
+            // window.
             self.blocked.push(head.stream);
         }
         Ok(())

@@ -8,8 +8,8 @@ use super::{Entry, Field, Name, STATIC_ENTRIES, huffman};
 
 /// Maximum number of continuation octets in an integer. No valid length or index needs more.
 const MAX_INTEGER_OCTETS: usize = 5;
-/// Limits of the literal cache: the number of cached literals per block, and the encoded size of each. For scale, an
-/// encoded `date` header takes 24 octets.
+/// The limits of the literal cache: the number of cached literals per block, and the encoded size of each literal. For
+/// comparison, an encoded `date` header takes 24 octets.
 const MAX_CACHED_LITERALS: usize = 8;
 const MAX_CACHED_LITERAL_BYTES: usize = 64;
 
@@ -48,7 +48,7 @@ pub struct Decoder {
     literals: Vec<Literal>,
 }
 
-/// A literal field as encoded. Its parsed entry is cached once it has been received twice.
+/// A literal field in its encoded form. Once the same literal has been received twice, the parsed entry is cached too.
 #[derive(Debug, Default)]
 struct Literal {
     octets: Vec<u8>,
@@ -79,7 +79,7 @@ fn integer(block: &mut &[u8], prefix: u32) -> Result<usize, DecodeError> {
     Ok(value)
 }
 
-/// Decodes a string. A Huffman-coded string is written to `out`, and a plain one is borrowed from the block.
+/// Decodes a string. A Huffman-coded string is decoded into `out`, and a plain string is borrowed from the block.
 fn string<'a, 'b: 'a>(block: &mut &'b [u8], out: &'a mut Vec<u8>) -> Result<&'a [u8], DecodeError> {
     let is_huffman = block.first().ok_or(DecodeError::Truncated)? & 0x80 != 0;
     let length = integer(block, 7)?;
@@ -211,7 +211,8 @@ impl Decoder {
         }
         let entry = self.literal(block, prefix)?;
         let octets = &start[..start.len() - block.len()];
-        // A dynamic table index may refer to a different name next time, so such literals are not cached.
+        // Do not cache a literal that takes its name from the dynamic table, because the same index may refer to a
+        // different name next time.
         let cacheable = integer(&mut &*octets, prefix)? <= STATIC_ENTRIES.len();
         if at < MAX_CACHED_LITERALS && octets.len() <= MAX_CACHED_LITERAL_BYTES && cacheable {
             if self.literals.len() <= at {
@@ -348,7 +349,7 @@ mod tests {
         // Shrink the table to the size of one entry.
         fields(&mut decoder, &[0x20 | 31, 3]).expect("the block should decode");
         assert_eq!((decoder.bytes, decoder.table.len()), (34, 1));
-        // An entry larger than the table empties it.
+        // Inserting an entry that is larger than the table empties the table.
         fields(&mut decoder, &literal("a", "bc")).expect("the block should decode");
         assert_eq!((decoder.bytes, decoder.table.len()), (0, 0));
         assert_eq!(fields(&mut decoder, &[0x80 | 62]), Err(DecodeError::Index));
@@ -365,7 +366,7 @@ mod tests {
             (&[0xbe], DecodeError::Index),
             (&[0x40, 0x03, b'a'], DecodeError::Truncated),
             (&[0x7f], DecodeError::Truncated),
-            // A table size of 4097 bytes, and a size update after a field.
+            // Two invalid table size updates: one to 4097 bytes, which exceeds the limit, and one that follows a field.
             (&[0x3f, 0xe2, 0x1f], DecodeError::TableSize),
             (&[0x82, 0x20], DecodeError::TableSize),
             (&[0x40, 0x81, 0x00, 0x00], DecodeError::Huffman),

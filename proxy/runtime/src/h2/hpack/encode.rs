@@ -1,5 +1,5 @@
-//! HPACK header block encoder. A field enters the dynamic table only on its second occurrence, so that values that
-//! differ in every message (lengths, request IDs) do not evict reusable ones.
+//! The HPACK header block encoder. A field enters the dynamic table only on its second occurrence. Values that differ
+//! in every message (lengths, request IDs) therefore do not evict reusable entries.
 
 use std::collections::VecDeque;
 
@@ -7,11 +7,11 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use super::{FIELD_OVERHEAD_BYTES, STATIC, TABLE_BYTES, huffman};
 
-/// Number of hash slots that record fields that have occurred once.
+/// Number of hash slots for remembering the fields that have occurred only once so far.
 const SEEN_SLOTS: usize = 64;
 /// Number of fields per block whose table positions are remembered for the next block.
 const PREDICTED_FIELDS: usize = 32;
-/// Maximum length of an indexed value. A few longer ones would fill the table.
+/// Maximum length of a value that is added to the dynamic table. Just a few longer values would fill the table.
 const MAX_INDEXED_BYTES: usize = 512;
 
 #[derive(Debug)]
@@ -54,7 +54,8 @@ fn fold(hash: u64, octets: &[u8]) -> u64 {
         rest = after;
     }
     let last = match octets.last_chunk() {
-        // Hashing some bytes twice is cheaper than copying the remainder.
+        // The last word overlaps bytes that were already hashed. Hashing those bytes twice is cheaper than copying the
+        // remainder.
         Some(word) => u64::from_le_bytes(*word),
         None => rest
             .iter()
@@ -64,7 +65,8 @@ fn fold(hash: u64, octets: &[u8]) -> u64 {
 }
 
 fn hash(name: &[u8], value: &[u8]) -> u32 {
-    // The upper half depends on every byte. The low bit is set because 0 marks an empty slot.
+    // Use the upper half of the 64-bit hash, which depends on every byte. Set the lowest bit so that the result is
+    // never 0, which marks an empty slot.
     ((fold(fold(0, name), value) >> 32) as u32) | 1
 }
 
@@ -319,8 +321,9 @@ impl Encoder {
     }
 }
 
-/// Encodes a literal that is not indexed. It is not Huffman-coded: values that differ in every message are mostly
-/// random, so coding would save little and cost both sides several times as much.
+/// Encodes a literal that is not indexed. The literal is not Huffman-coded. Values that differ in every message are
+/// mostly random, so Huffman coding would save few bytes, and it would take several times as much CPU time on both
+/// sides.
 fn literal(
     out: &mut Vec<u8>,
     pattern: u8,

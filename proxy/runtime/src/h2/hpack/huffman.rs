@@ -90,7 +90,7 @@ static TABLES: Tables = tables();
 /// Decodes a string and appends it to `out`. Returns `None` if the encoding is invalid.
 #[must_use]
 pub fn decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    // No code is shorter than five bits.
+    // No code is shorter than five bits, which bounds the decoded length.
     out.reserve(input.len() * 8 / 5);
     let mut rest = input;
     // Unconsumed bits, left-aligned, and their count.
@@ -214,7 +214,8 @@ mod tests {
     #[test]
     fn rejects_invalid_encodings() {
         let mut out = Vec::new();
-        // EOS inside a string, a full byte of padding, zero padding, and a truncated code.
+        // Four invalid inputs: EOS inside a string, a full byte of padding, padding that consists of zero bits, and a
+        // truncated code.
         for input in [
             &[0xff, 0xff, 0xff, 0xff][..],
             &[0x64, 0x02, 0xff],

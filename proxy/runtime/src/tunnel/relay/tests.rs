@@ -52,7 +52,7 @@ fn lent() -> usize {
 }
 
 impl TestTunnel {
-    /// Creates a tunnel and exchanges messages until it is lent to the relay.
+    /// Creates a tunnel and exchanges messages until the tunnel has lent its sockets to the relay.
     async fn lent(idle_timeout: Option<Duration>) -> TestTunnel {
         let ((first, client), (second, server)) = (side().await, side().await);
         let counted = TestCounter::default();
@@ -86,8 +86,8 @@ impl TestTunnel {
     }
 }
 
-/// Writes random data in chunks of random size and then closes, while the other end starts reading either immediately
-/// or only after the buffers have filled. Returns the number of bytes.
+/// Writes random data in chunks of random size and then closes the writing end. The other end starts reading either
+/// immediately or only after the socket buffers have filled. Returns the number of bytes transferred.
 async fn transfer(
     mut from: impl tokio::io::AsyncWrite + Unpin,
     mut to: impl tokio::io::AsyncRead + Unpin,

@@ -1,5 +1,5 @@
-//! Builds the AdmissionRequest for webhooks and policies, with the objects converted to the API version that their
-//! rules specify.
+//! Builds the AdmissionRequest for a webhook or policy. The objects in the request are converted to the API version
+//! that the rules of the webhook or policy specify.
 
 use serde_json::{Value, json};
 use trireme_model::admission::{Constraints, Request};
@@ -43,7 +43,7 @@ pub(super) fn display_name<'a>(review: &'a Review<'_>) -> &'a str {
     }
 }
 
-/// Returns the request's namespace. For a Namespace object, this is its own name.
+/// Returns the request's namespace. If the object is itself a Namespace, returns the object's name.
 fn namespace<'a>(review: &'a Review<'_>) -> &'a str {
     match *review.kind() == *NAMESPACE {
         true => review.name(),
@@ -51,8 +51,8 @@ fn namespace<'a>(review: &'a Review<'_>) -> &'a str {
     }
 }
 
-/// Returns the Namespace object of the request: the written object if it is itself a Namespace, and `None` for other
-/// cluster-scoped kinds.
+/// Returns the Namespace object that the request belongs to. If the written object is itself a Namespace, returns that
+/// object. Returns `None` for other cluster-scoped kinds.
 pub(super) fn namespace_object(review: &Review<'_>) -> Result<Option<Value>, Status> {
     if *review.kind() == *NAMESPACE {
         let written = match review.object().is_null() {
@@ -86,8 +86,8 @@ fn request<'a>(review: &'a Review<'_>) -> Request<'a> {
     }
 }
 
-/// Returns the API version in which a webhook or policy receives the request, or `None` if its rules or selectors do
-/// not match. Fails if a selector cannot be evaluated.
+/// Returns the API version in which a webhook or policy receives the request. Returns `None` if the rules or selectors
+/// in `constraints` do not match the request. Fails if a selector cannot be evaluated.
 pub(super) fn matching_kind<'a>(
     constraints: &Constraints,
     review: &Review<'_>,
@@ -194,7 +194,8 @@ async fn convert_for_admission(
     Ok(object)
 }
 
-/// Sets `apiVersion` and `kind` on the body of an action subresource, since clients may omit them.
+/// Sets `apiVersion` and `kind` on the request body of an action subresource, such as `binding`. Clients may omit these
+/// fields.
 fn with_type_meta(review: &Review<'_>, mut body: Value) -> Value {
     let target = review.write.target;
     if let (Some(subresource), true) = (target.subresource, body.is_object()) {

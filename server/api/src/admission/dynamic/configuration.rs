@@ -23,8 +23,8 @@ use crate::storage::store::{self, Freshness, Store};
 
 /// Storage key prefix of webhook configurations, policies and bindings.
 const PREFIX: &str = "/registry/admissionregistration.k8s.io/";
-/// How long a write to an admission configuration waits for it to take effect on this server. The table lags by at most
-/// one watch event.
+/// How long a write to an admission configuration object waits until the new configuration is in effect on this server.
+/// The wait is normally short, because the active `Table` lags behind the store by at most one watch event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An admission policy. `Rules` holds the mutating or validating part.
@@ -217,8 +217,8 @@ impl DynamicConfig {
         self.published.borrow().0.clone()
     }
 
-    /// Catches up with the admission configuration before the first write, so that a server that was offline does not
-    /// admit requests that newer configuration rejects.
+    /// Catches up with the cluster's admission configuration before this server handles its first write. Otherwise, a
+    /// server that was offline could admit requests that the current configuration rejects.
     pub async fn initial_sync(&self) -> Result<(), Status> {
         if self.synced.load(Ordering::Relaxed) {
             return Ok(());

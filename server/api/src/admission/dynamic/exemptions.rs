@@ -1,8 +1,8 @@
 //! Requests that bypass an unresponsive admission webhook, regardless of its `failurePolicy`.
 //!
-//! Without these exemptions, a webhook whose pods are gone would block its own recovery and that of the cluster: its
-//! pods could not be created, nodes could not send heartbeats, and Service endpoints could not be updated. A responsive
-//! webhook is still called for every request, and its rejections apply.
+//! Without these exemptions, a webhook whose pods are gone would prevent both itself and the cluster from recovering:
+//! the webhook's pods could not be created, nodes could not send heartbeats, and Service endpoints could not be
+//! updated. A responsive webhook is still called for every request, and its rejections apply.
 
 use std::time::Duration;
 
@@ -15,15 +15,16 @@ use trireme_model::selector::LabelSelector;
 
 use crate::admission::review::{Operation, Review};
 
-/// Webhook timeout for essential writes by system components. A node is considered lost after ten seconds without a
-/// heartbeat.
+/// The webhook timeout for essential writes by system components, such as node heartbeats. It is short because a node
+/// is considered lost after ten seconds without a heartbeat.
 const ESSENTIAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Webhook timeout for other writes by system components. It is shorter than the request timeout of the components' API
-/// client.
+/// The webhook timeout for non-essential writes by system components. It is shorter than the request timeout of the
+/// components' API client.
 const SYSTEM_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A webhook is considered hung if a call to it fails after at least this long.
+/// A webhook is considered hung if a call to it takes at least this long and then fails.
 pub(super) const HANG_THRESHOLD: Duration = Duration::from_secs(1);
-/// How long system components skip a hung webhook. Controllers retry later and have other work to do.
+/// How long a hung webhook is not called for writes by system components. Waiting for the webhook would keep
+/// controllers from their other work, and they retry failed writes later anyway.
 pub(super) const SKIP_AFTER_HANG: Duration = Duration::from_secs(10);
 
 /// Returns the effective timeout for calling a webhook whose configured timeout is `limit`.
@@ -68,8 +69,8 @@ fn is_namespace_cleanup(review: &Review<'_>) -> bool {
     matches!(stored, Ok(Some(namespace)) if meta::deletion_timestamp(&namespace).is_some())
 }
 
-/// Returns true if the request creates a pod that backs the webhook's Service. A user who can create such a pod could
-/// impersonate the webhook anyway.
+/// Returns true if the request creates a pod that backs the webhook's Service. Exempting such a request is safe,
+/// because a user who can create such a pod could impersonate the webhook anyway.
 pub(super) fn creates_webhook_pod(review: &Review<'_>, client: &Value) -> bool {
     let service = &client["service"];
     let (namespace, name) = (&service["namespace"], &service["name"]);

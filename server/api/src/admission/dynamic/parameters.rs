@@ -63,7 +63,8 @@ async fn get_by_name(store: &Store, key: &str) -> Result<Vec<Stored>, String> {
     let read = || store.read(key).map_err(|status| status.message);
     let mut found = read()?;
     if found.is_none() {
-        // The object may just have been created through another server.
+        // The parameter object may just have been created through another server, so catch up with the cluster and read
+        // again.
         let caught_up = store.ensure_fresh(Freshness::Linearizable).await;
         caught_up.map_err(|status| status.message)?;
         found = read()?;

@@ -97,7 +97,8 @@ fn misconfigured(binding: Option<&Binding>, error: &str) -> Denial {
     }
 }
 
-/// Calls `read` with the CEL variables. They are scoped to the closure because they must not be held across an await.
+/// Calls `read` with the CEL variables. The variables exist only inside the closure, because they must not be held
+/// across an await.
 fn with_cel_variables<Found>(
     review: &Review<'_>,
     subject: &AdmissionSubject,

@@ -1,5 +1,6 @@
-//! Type-checks the expressions of a ValidatingAdmissionPolicy against the kinds that it matches, and writes the
-//! warnings to its status. Kubernetes does this in a controller; here it happens during the write.
+//! Type-checks the expressions of a ValidatingAdmissionPolicy against the kinds that the policy matches, and writes the
+//! warnings to the policy's status. Kubernetes runs this check in a controller. Trireme runs it when the policy is
+//! written.
 
 use serde_json::json;
 use trireme_model::admission::check_types;

@@ -19,7 +19,8 @@ use crate::admission::review::{Feedback, Review};
 use crate::egress::webhook;
 
 const REVIEW: &str = "AdmissionReview";
-/// Timeout for a webhook without `timeoutSeconds`. Only configurations restored from another cluster lack the field.
+/// The timeout for a webhook without `timeoutSeconds`. The field is normally defaulted, so it is missing only in
+/// configurations that were restored from another cluster.
 const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
 
 /// One webhook of a MutatingWebhookConfiguration or ValidatingWebhookConfiguration.
@@ -43,14 +44,15 @@ pub(super) struct Webhook {
 #[derive(Default)]
 struct Health {
     failing: bool,
-    /// When the last call hung, if it did.
+    /// The time at which the last call hung, or `None` if the last call did not hang.
     hung_at: Option<Instant>,
 }
 
 /// A webhook's parsed response.
 pub(super) struct WebhookResponse {
     pub feedback: Feedback,
-    /// The patched object, `None` if there was no patch, or the rejection.
+    /// `Ok(Some(_))` holds the patched object, `Ok(None)` means that the webhook allowed the request without a patch,
+    /// and `Err` holds the rejection.
     pub verdict: Result<Option<Value>, Status>,
 }
 
@@ -81,8 +83,8 @@ impl Webhook {
         }
     }
 
-    /// Calls the webhook if it matches the request. `mutating` is true if it may patch the object. A patched object has
-    /// the API version of the returned [`AdmissionSubject`].
+    /// Calls the webhook if it matches the request. `mutating` is true if the webhook may patch the object. A patched
+    /// object has the API version of the returned [`AdmissionSubject`].
     pub async fn invoke(
         &self,
         review: &Review<'_>,
@@ -218,7 +220,8 @@ impl Webhook {
         }
     }
 
-    /// Converts a response into a verdict, warnings and audit annotations, attributed to this webhook.
+    /// Converts a response into a verdict, warnings and audit annotations. The results are attributed to this webhook
+    /// by name.
     fn parse_response(&self, response: Value, subject: &AdmissionSubject) -> WebhookResponse {
         let warnings = response["warnings"].as_array().into_iter().flatten();
         let annotations = response["auditAnnotations"]

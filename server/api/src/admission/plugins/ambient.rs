@@ -1,5 +1,5 @@
-//! Ambient mode admission: annotates pods that are enrolled at creation, and warns about settings that require a
-//! sidecar.
+//! Admission for ambient mode: annotates pods that join the ambient mesh when they are created, and warns about
+//! settings that only work with a sidecar.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ const SIDECAR_ANNOTATIONS: [&str; 5] = [
     "readiness.status.sidecar.istio.io/",
     "proxy.istio.io/",
 ];
-/// This annotation is still meaningful in ambient mode: it disables injection.
+/// The one sidecar annotation that is still meaningful in ambient mode, because it can disable sidecar injection.
 const INJECT: &str = "sidecar.istio.io/inject";
 const WAYPOINT_LABELS: [&str; 4] = [
     "istio.io/use-waypoint",
@@ -35,7 +35,8 @@ const WAYPOINT_LABELS: [&str; 4] = [
 const PROXY_PORTS: [u64; 6] = [15000, 15001, 15006, 15020, 15021, 15090];
 /// DestinationRule TLS fields that contain a file path.
 const FILE_FIELDS: [&str; 4] = ["caCertificates", "caCrl", "clientCertificate", "privateKey"];
-/// Names of the system CA bundle, the only file available to the node proxy.
+/// The values that refer to the system CA bundle. That bundle is the only file that TLS settings can use with the node
+/// proxy.
 const SYSTEM_CA_PATHS: [&str; 2] = ["system", "/etc/ssl/certs/ca-certificates.crt"];
 /// Maximum number of pods checked when a namespace is labelled for ambient mode. `MAX_POD_WARNINGS` limits the warnings
 /// returned.
@@ -72,7 +73,8 @@ impl BuiltinPlugin for Ambient {
             }
             let labels = labels_of(store, review.namespace())?;
             let mut candidate = candidate(review.namespace(), pod);
-            // A Pod has already been injected at this point. Pods created from a template will be injected later.
+            // For a Pod, sidecar injection has already run at this point. For a pod template, injection runs only when
+            // a pod is created, so predict its result.
             candidate.has_proxy |= *kind != *POD
                 && candidate.is_requested(is_ambient(&labels))
                 && sidecar_injection::should_inject(review.namespace(), &labels, pod);
@@ -123,8 +125,8 @@ fn is_unchanged(one: &Value, other: &Value) -> bool {
     same("labels") && same("annotations") && one["spec"] == other["spec"]
 }
 
-/// Returns a namespace's labels, or an empty map if the stored object does not contain "istio". That check avoids
-/// parsing most namespaces.
+/// Returns a namespace's labels. If the stored Namespace does not contain the text "istio", it cannot have any mesh
+/// labels, so an empty map is returned without parsing the object.
 fn labels_of(store: &Store, namespace: &str) -> Result<Labels, Status> {
     let stored = store.read_cached(&NAMESPACE.key("", namespace))?;
     match stored.filter(|it| std::str::from_utf8(&it.raw).is_ok_and(|text| text.contains("istio")))
@@ -185,8 +187,8 @@ fn pod_warnings(
         return warnings;
     }
     if let Some(obstacle) = candidate.exclusion_reason() {
-        // Gateways and pods with a sidecar are in the mesh as intended, so warn only if they explicitly request ambient
-        // mode.
+        // Gateways and pods with a sidecar are already in the mesh through their own proxy, so warn only if they
+        // explicitly request ambient mode.
         if !candidate.has_proxy || candidate.label == Some(AMBIENT) {
             warnings.push(format!(
                 "{LABEL}={AMBIENT}: the node proxy does not serve this pod: {obstacle}"

@@ -21,7 +21,8 @@ pub(super) struct CertificateRequests;
 /// Requires the `approve` permission on the signer to approve or deny a CSR.
 pub(super) struct CertificateApproval;
 
-/// Requires the `sign` permission on the signer to change a CSR's certificate or conditions through `status`.
+/// Requires the `sign` permission on the signer to change a CSR's certificate or conditions through the `status`
+/// subresource.
 pub(super) struct CertificateSigning;
 
 /// Rejects CSRs for client certificates in the `system:masters` group.

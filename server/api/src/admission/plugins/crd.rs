@@ -22,14 +22,15 @@ impl BuiltinPlugin for CrdLifecycle {
             return Ok(());
         };
         let key = CUSTOM_RESOURCE_DEFINITION.key("", name);
-        // This server may still be serving a CRD that has been deleted.
+        // This server may still serve the resource although its CRD has been deleted, so check the CRD in the store.
         let stored = review.context().store.read(&key)?;
         let stored = stored.ok_or_else(Status::path_not_found)?;
         if stored.is_terminating()? {
             let message = "create not allowed while custom resource definition is terminating";
             return Err(Status::forbidden(review.kind(), review.name(), message));
         }
-        // Commit only if the CRD is unchanged, so that CRD finalization cannot miss this object.
+        // Commit only if the CRD is unchanged. If the CRD started terminating concurrently, the cleanup of its custom
+        // resources could miss this new object.
         review.require_revision(key, stored.mod_revision);
         Ok(())
     }

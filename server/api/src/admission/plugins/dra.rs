@@ -1,9 +1,10 @@
 //! Dynamic Resource Allocation (DRA) admission: authorizes admin access, timestamps device taints, and prevents double
 //! allocation of a device.
 //!
-//! A scheduler works from a cache that may miss an allocation just written by another scheduler or by the previous
-//! leader. Each device pool therefore maps to a ledger entry that lists the claims holding its devices, and an
-//! allocation is committed in the same transaction as that entry.
+//! A scheduler works from a cache, which may not yet contain an allocation that another scheduler or the previous
+//! leader has just written. The server therefore keeps a ledger of allocations in the store. Each device pool maps to
+//! one ledger entry, which lists the ResourceClaims that hold the pool's devices. An allocation and the update of its
+//! ledger entry are committed in the same transaction.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +20,9 @@ use crate::admission::review::Review;
 use crate::request::clock;
 
 const LEDGER_PREFIX: &str = "/registry/ranges/devicepools/";
-/// Number of ledger entries into which device pools are hashed. Entries are never deleted, so a fixed number bounds the
-/// storage regardless of pool churn. Even in the largest cluster, each entry covers only a few pools.
+/// Number of ledger entries. Each device pool is assigned to an entry by hash. Entries are never deleted, so a fixed
+/// number of entries keeps the storage bounded however many pools are created and removed. Even in the largest cluster,
+/// each entry covers only a few pools.
 const LEDGER_SHARDS: u16 = 1024;
 
 pub(super) struct DeviceAllocation;
@@ -70,7 +72,8 @@ fn set_taint_times(review: &mut Review<'_>) {
     }
 }
 
-/// Rejects an item of `list` that sets the admin access `flag`, unless the namespace is labelled to allow it.
+/// Rejects the request if an item of `list` sets the admin access field `flag`, unless the namespace has the label that
+/// allows admin access.
 fn check_admin_access(review: &Review<'_>, list: &str, flag: &str) -> Result<(), Status> {
     fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
         path.split('.').fold(value, |value, field| &value[field])
@@ -111,8 +114,8 @@ fn ledger_keys(claim: &Value) -> BTreeSet<String> {
         .collect()
 }
 
-/// Adds the claim to a ledger entry and removes claims that have released their devices. Returns a conflict if a device
-/// is already allocated.
+/// Adds the ResourceClaim to a ledger entry, and removes the claims that have released their devices from that entry.
+/// Returns a conflict if a device is already allocated.
 fn record_allocation(review: &mut Review<'_>, ledger_key: String) -> Result<(), Status> {
     let store = &review.context().store;
     let (revision, ledger) = match store.read(&ledger_key)? {

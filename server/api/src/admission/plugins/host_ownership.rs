@@ -1,8 +1,9 @@
 //! Host ownership: records the revision at which an Ingress or Istio resource claimed each hostname, and validates the
 //! host ownership settings.
 //!
-//! Admission does not reject a claim for a host that another namespace owns. The proxy configuration generator
-//! (`trireme-mesh`) enforces ownership, which also covers concurrent writes and existing objects.
+//! Admission does not reject a claim for a host that another namespace owns. Instead, the proxy configuration generator
+//! (`trireme-mesh`) enforces ownership. Unlike admission, the generator also covers concurrent writes and existing
+//! objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,11 +95,12 @@ fn set_claims(object: &mut Value, value: Option<&str>) {
     }
 }
 
-/// Returns the revisions at which other objects in the namespace first made the `added` claims, so that the namespace
-/// can replace an object without losing its hosts.
+/// Returns the revisions at which other objects in the namespace first made the `added` claims. The written object
+/// inherits these revisions, so that a namespace can replace one object with another without losing its hosts.
 ///
-/// An earlier claim counts only if it has the same effect, or belongs to an Ingress that the built-in gateway serves.
-/// Otherwise, a claim that was never in effect could be used to take over a host later.
+/// An earlier claim counts only if it has the same effect as the new claim, or belongs to an Ingress that the built-in
+/// gateway serves. Without this restriction, a namespace could use an old claim that was never in effect to take over a
+/// host later.
 fn inherited_revisions(
     review: &Review<'_>,
     added: &BTreeSet<Claim>,
@@ -139,15 +141,16 @@ fn inherited_revisions(
     Ok(found)
 }
 
-/// Returns a key that is equal for claims with the same effect. A Gateway claims an exact host on all ports at once,
-/// whereas the effect of a wildcard host depends on the port and protocol.
+/// Returns a key that is equal for claims with the same effect. A Gateway's claim for an exact host covers all ports,
+/// so the key omits the listener. The effect of a claim for a wildcard host depends on the port and protocol, so the
+/// key includes the listener.
 fn effect_key(claim: &Claim) -> (String, Option<String>, Option<String>) {
     let listener = claim.host.starts_with('*').then(|| claim.listener.clone());
     (claim.host.clone(), Some(claim.target.clone()), listener)
 }
 
-/// Validates the host ownership and IngressClass annotations on Namespace `kube-system`, so that servers can always
-/// parse them.
+/// Validates the host ownership and IngressClass annotations on the `kube-system` Namespace, so that servers can always
+/// parse these annotations.
 pub(super) struct Settings;
 
 impl BuiltinPlugin for Settings {

@@ -1,4 +1,4 @@
-//! DefaultIngressClass admission plugin: assigns the default IngressClass to an Ingress that specifies none.
+//! The DefaultIngressClass admission plugin: assigns the default IngressClass to an Ingress that specifies no class.
 
 use trireme_model::kinds::{
     DEFAULT_INGRESS_CLASS_ANNOTATION, INGRESS, INGRESS_CLASS, INGRESS_CLASS_ANNOTATION,

@@ -1,6 +1,6 @@
-//! Records the IngressClasses of other controllers when they are changed or deleted, so that the built-in gateway does
-//! not adopt their Ingresses. The record is committed in the same transaction as the IngressClass change, so no server
-//! sees one without the other.
+//! Keeps a record of each IngressClass that belonged to another ingress controller and was then changed or deleted. The
+//! record prevents the built-in gateway from adopting the Ingresses of that class. It is committed in the same
+//! transaction as the change to the IngressClass, so no server sees the change without the record.
 
 use trireme_model::ingress::CONTROLLER;
 use trireme_model::ingress::classes::{
@@ -17,8 +17,8 @@ use crate::admission::review::Review;
 use crate::request::clock;
 use crate::storage::store::{Store, Stored};
 
-/// Maximum number of recorded former IngressClasses. An entry takes at most 600 bytes, and an object's annotations are
-/// limited to 256 KiB in total.
+/// Maximum number of recorded former IngressClasses. The record is stored in an annotation. An entry takes at most 600
+/// bytes, and an object's annotations are limited to 256 KiB in total.
 const MAX_FORMER_CLASSES: usize = 256;
 
 pub(super) struct FormerIngressClasses;
@@ -61,8 +61,8 @@ impl BuiltinPlugin for FormerIngressClasses {
                     entry.default_until = Some(clock::now().as_second());
                 }
             }
-            // An administrator has recreated the class for the built-in gateway, which may therefore adopt its
-            // Ingresses.
+            // An administrator has recreated the class and assigned it to the built-in gateway. The gateway may
+            // therefore adopt the Ingresses of this class.
             None if class_of(review.object()).controller == CONTROLLER => {
                 former.remove(review.name());
             }
@@ -93,7 +93,7 @@ impl BuiltinPlugin for FormerIngressClasses {
     }
 }
 
-/// Reads all IngressClasses, present and former.
+/// Reads all IngressClasses: the existing classes and the recorded former classes.
 pub(super) fn read_classes(store: &Store) -> Result<Classes, Status> {
     let mut classes = Classes::default();
     for kv in store.read_prefix(&INGRESS_CLASS.prefix(None))?.0 {

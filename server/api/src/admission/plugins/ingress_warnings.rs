@@ -1,8 +1,8 @@
-//! Admission warnings for Ingresses served by the built-in gateway: missing referenced objects and unsupported
-//! features.
+//! Admission warnings for Ingresses that the built-in gateway serves. The warnings report references to missing
+//! objects, and unsupported features.
 //!
-//! Such Ingresses are still admitted, because manifests can be applied in any order and are often written for other
-//! controllers.
+//! An Ingress with such problems is still admitted, because manifests can be applied in any order and are often written
+//! for other ingress controllers.
 
 use trireme_model::ingress::classes::{Assignment, orphaned_message};
 use trireme_model::ingress::{Annotations, access_control_message, is_access_control};

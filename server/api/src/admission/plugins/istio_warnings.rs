@@ -22,8 +22,8 @@ use crate::admission::{AdmissionContext, BuiltinPlugin};
 
 /// The reserved gateway name that selects all sidecars.
 const MESH: &str = "mesh";
-/// Maximum number of objects of one kind scanned per write, which takes a few milliseconds. In larger clusters,
-/// problems are only reported in status conditions.
+/// Maximum number of objects of one kind that are scanned per write. Scanning this many objects takes a few
+/// milliseconds. If a cluster has more objects, problems are only reported in status conditions.
 const MAX_SCANNED_OBJECTS: usize = 2000;
 
 /// Emits the kind's validation warnings and, for Istio resources, warnings about their references.
@@ -118,7 +118,7 @@ fn applies_to_mesh(object: &VirtualService) -> bool {
     object.spec.gateways.is_empty() || object.spec.gateways.iter().any(|name| name == MESH)
 }
 
-/// Warns if another VirtualService routes the same host for the mesh. Sidecars use only the older one.
+/// Warns if another VirtualService routes the same host for sidecars. Sidecars use only the older VirtualService.
 fn check_duplicate_hosts(lookup: &Lookup<'_>, object: &VirtualService, found: &mut Vec<String>) {
     if !applies_to_mesh(object) {
         return;
@@ -207,7 +207,7 @@ impl Lookup<'_> {
     }
 
     fn exists(&self, kind: &Kind, namespace: &str, name: &str) -> bool {
-        // A read error does not count as missing.
+        // If the read fails, assume that the object exists, so that no false warning is returned.
         !matches!(
             self.context.store.read(&kind.key(namespace, name)),
             Ok(None)
@@ -263,8 +263,8 @@ impl Lookup<'_> {
         self.scan(kind, label.unwrap_or(host)).unwrap_or_default()
     }
 
-    /// Returns the objects of a kind whose JSON contains `needle`, which avoids parsing the others. Returns `None` if
-    /// there are too many objects or the read fails.
+    /// Returns the objects of a kind whose JSON contains `needle`. The text search avoids parsing all other objects.
+    /// Returns `None` if there are too many objects or the read fails.
     fn scan<S: Default + DeserializeOwned>(
         &self,
         kind: &Kind,

@@ -31,7 +31,8 @@ impl BuiltinPlugin for Defaults {
         for range in limit_ranges(review)? {
             let pod = &mut review.object;
             limit_range::apply_defaults(pod, &range);
-            // The QoS class is immutable, so recompute it to include the defaults.
+            // The QoS class cannot change after the pod is created, so recompute it now that the default requests and
+            // limits are set.
             pod["status"]["qosClass"] = strategy::quality_of_service(pod).into();
         }
         Ok(())
@@ -44,8 +45,8 @@ impl BuiltinPlugin for Limits {
     }
 
     fn handles(&self, review: &Review<'_>) -> bool {
-        // Besides new and resized pods, only PVC writes are checked, because only a PVC's request can grow on update.
-        // Terminating PVCs are skipped.
+        // Pods are checked when they are created or resized. PVCs are checked on every write, because a normal update
+        // can increase a PVC's storage request. Terminating PVCs are skipped.
         let kind = review.kind();
         let grows = review.writes_main_resource() && *kind == *PERSISTENT_VOLUME_CLAIM;
         let is_terminating = meta::deletion_timestamp(review.object()).is_some();

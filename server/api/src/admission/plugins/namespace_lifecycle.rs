@@ -1,5 +1,5 @@
-//! NamespaceLifecycle admission plugin: rejects creates in missing or terminating namespaces, and protects system
-//! namespaces from deletion.
+//! The NamespaceLifecycle admission plugin: rejects the creation of objects in missing or terminating namespaces, and
+//! protects system namespaces from deletion.
 
 use serde_json::json;
 use trireme_model::kinds::NAMESPACE;

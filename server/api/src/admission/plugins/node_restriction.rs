@@ -49,7 +49,8 @@ impl BuiltinPlugin for NodeRestriction {
                 let message = format!("node {node:?} cannot update labels through pod status");
                 return Err(Status::forbidden(review.kind(), &target.name, &message));
             }
-            // A node that could list a ResourceClaim here would gain read access to it.
+            // A node may read the ResourceClaims that its pods refer to. If a node could add a claim to a pod's status,
+            // it would gain read access to that claim.
             let claims = |pod: &Value| {
                 ["resourceClaimStatuses", "extendedResourceClaimStatus"]
                     .map(|field| pod["status"][field].clone())
@@ -83,7 +84,8 @@ impl BuiltinPlugin for NodeRestriction {
             return check_create(node, review.kind(), &target.name)
                 .map_err(|message| Status::forbidden(&target.kind, &target.name, &message));
         }
-        // A node that could remove its own taints could attract pods and gain access to their Secrets.
+        // If a node could remove its own taints, more pods could be scheduled onto it, and the node would gain access
+        // to their Secrets.
         if *review.kind() == *NODE && taints(&review.object) != review.old.and_then(taints) {
             let message = format!("node {node:?} is not allowed to modify taints");
             return Err(Status::forbidden(review.kind(), node, &message));
@@ -107,7 +109,7 @@ fn only_removes_finalizer(new: &Value, old: &Value) -> bool {
     let mut finalizers = meta::finalizers(old);
     finalizers.retain(|finalizer| finalizer != LOCAL_PATH);
     meta::set_finalizers(&mut expected, &finalizers);
-    // Normalize, so that an empty list equals an absent one.
+    // Normalize the finalizers, so that an empty list equals an absent list.
     let mut new = new.clone();
     let finalizers = meta::finalizers(&new);
     meta::set_finalizers(&mut new, &finalizers);
@@ -154,8 +156,8 @@ fn taints(node: &Value) -> Option<&Value> {
     node.get("spec")?.get("taints")
 }
 
-/// Checks that a pod created by a node is a mirror of one of its static pods, and references nothing that would widen
-/// the node's access.
+/// Checks that a pod that a node creates is the mirror pod of one of the node's static pods, and that the pod
+/// references no objects that would widen the node's access.
 fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
     if !mirror_pod::is_mirror(pod) {
         return Err(format!(

@@ -53,7 +53,8 @@ impl BuiltinPlugin for PodSecurity {
         let Some(stored) = review.context().store.read(&key)? else {
             return Ok(());
         };
-        // Most namespaces have no Pod Security labels, so avoid parsing them.
+        // Most namespaces have no Pod Security labels. Search the raw text first, to avoid parsing those Namespace
+        // objects.
         if !std::str::from_utf8(&stored.raw).is_ok_and(|text| text.contains(PREFIX)) {
             return Ok(());
         }
@@ -97,7 +98,8 @@ fn template(object: &Value) -> Option<Subject<'_>> {
     })
 }
 
-/// Returns the container names and images, the only mutable pod fields that require a new check.
+/// Returns the container names and images. Of a pod's mutable fields, only these require a new Pod Security check when
+/// they change.
 fn images(pod: &Value) -> Vec<(&Value, &Value)> {
     ["initContainers", "containers", "ephemeralContainers"]
         .into_iter()
@@ -107,7 +109,7 @@ fn images(pod: &Value) -> Vec<(&Value, &Value)> {
         .collect()
 }
 
-/// Formats the violations as `reason (detail), reason (detail)`. Returns `None` if there are none.
+/// Formats the violations as `reason (detail), reason (detail)`. Returns `None` if there are no violations.
 fn format_violations(standard: Standard, subject: Subject<'_>) -> Option<String> {
     let found: Vec<String> = violations(standard, subject)
         .into_iter()
@@ -116,7 +118,8 @@ fn format_violations(standard: Standard, subject: Subject<'_>) -> Option<String>
     (!found.is_empty()).then(|| found.join(", "))
 }
 
-/// Validates a namespace's Pod Security labels, and warns about existing pods that violate a stricter enforce level.
+/// Validates a namespace's Pod Security labels. If the enforce level becomes stricter, warns about the existing pods
+/// that violate the new level.
 fn admit_namespace(review: &mut Review<'_>) -> Result<(), Status> {
     let (policy, errors) = Policy::of(review.object());
     let Some(old) = review.old() else {
@@ -161,7 +164,8 @@ fn existing_pod_warnings(review: &Review<'_>, standard: Standard) -> Result<Vec<
             .map(|one| one.reason)
             .collect();
         if !reasons.is_empty() {
-            // Pods are listed in name order, so this keeps the first name for each set of reasons.
+            // Group the pods by their set of reasons. Pods are listed in name order, so each group is reported under
+            // the name of its alphabetically first pod.
             let first = || (meta::name(&pod).to_owned(), 0);
             found.entry(reasons.join(", ")).or_insert_with(first).1 += 1;
         }

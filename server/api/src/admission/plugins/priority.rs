@@ -68,7 +68,8 @@ impl BuiltinPlugin for PriorityClasses {
         if review.object()["globalDefault"] != true {
             return Ok(());
         }
-        // Two concurrent writes can both pass this check. The class with the lower value is then the default.
+        // Two concurrent writes can both pass this check and create two default classes. In that case, the class with
+        // the lower priority value is used as the default.
         match default_class(&review.context().store)? {
             Some(other) if meta::name(&other) != name => {
                 let other = meta::name(&other);
@@ -103,7 +104,8 @@ fn default_class(store: &Store) -> Result<Option<Value>, Status> {
     Ok(found)
 }
 
-/// Sets the pod's priority and preemption policy from its class. Rejects the pod if it specifies different values.
+/// Sets the pod's priority and preemption policy from its PriorityClass. Rejects the pod if it specifies values that
+/// differ from the PriorityClass.
 fn prioritize(pod: &mut Value, class: Option<&Value>) -> Result<(), Status> {
     let value = class.and_then(|class| class["value"].as_i64()).unwrap_or(0);
     let policy = class.and_then(|class| class["preemptionPolicy"].as_str());

@@ -64,7 +64,8 @@ fn check(
         ) {
             return Ok(());
         }
-        // An aggregation rule can pull in arbitrary rules, so it requires all permissions.
+        // An aggregation rule can pull in arbitrary rules from other ClusterRoles, so a user without the `escalate`
+        // verb must hold all permissions to write one.
         if aggregates(object)
             && !covered(
                 &authorizer.policy().rules_of(identity, None),

@@ -20,8 +20,9 @@ use crate::storage::store::Stored;
 
 pub(super) struct ResourceQuota;
 
-/// Recomputes `status.used` whenever a quota's status is written. The quota controller's cache may miss the latest
-/// creates, but this server has every object up to the quota's own revision.
+/// Recomputes `status.used` whenever a quota's status is written. The quota controller computes the usage from its
+/// cache, which may lack recently created objects. This server's store, in contrast, contains every object up to the
+/// quota's own revision.
 pub(super) struct Recount;
 
 impl BuiltinPlugin for ResourceQuota {
@@ -177,7 +178,8 @@ impl BuiltinPlugin for Recount {
         }
         let used = tally.used();
         let current = review.old().map(|old| &old["status"]["used"]);
-        // Keep the stored formatting of equal quantities, to avoid a spurious watch event.
+        // If the quantities are unchanged, keep their stored formatting, so that the write causes no spurious watch
+        // event.
         let is_unchanged = current.is_some_and(|current| {
             let current = current.as_object().into_iter().flatten();
             let amount = |text: &Value| Quantity::parse(text.as_str()?).ok();

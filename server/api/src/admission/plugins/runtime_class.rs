@@ -44,7 +44,8 @@ impl BuiltinPlugin for RuntimeClass {
     }
 }
 
-/// Warns when a pod template references a missing RuntimeClass, which would otherwise surface only in its controller.
+/// Warns when a pod template references a missing RuntimeClass. Without the warning, the error would appear only when
+/// the workload's controller tries to create a pod.
 fn warn_about_template(review: &mut Review<'_>) -> Result<(), Status> {
     let spec = &review.object()["spec"]["template"]["spec"];
     let is_new = review
@@ -72,7 +73,8 @@ fn missing_class_error(store: &Store, spec: &Value) -> Result<Option<String>, St
     Ok((!exists).then(|| format!("pod rejected: RuntimeClass {name:?} not found")))
 }
 
-/// Merges the RuntimeClass (null if there is none) into the pod spec. Fails if the pod specifies conflicting values.
+/// Merges the RuntimeClass into the pod spec. `class` is null if the pod has no RuntimeClass. Fails if the pod
+/// specifies conflicting values.
 fn apply_class(spec: &mut Value, class: &Value) -> Result<(), String> {
     let overhead = &class["overhead"]["podFixed"];
     match (&spec["overhead"], overhead) {

@@ -1,6 +1,8 @@
-//! Service IP and node port allocation. Each allocation is a storage key that is created and deleted in the transaction
-//! that writes the Service, so two Services can never hold the same one. The same applies to load balancer IPs, which a
-//! controller picks from a pool and writes to the status.
+//! Service IP and node port allocation.
+//!
+//! Each allocated IP or port is a storage key. The key is created and deleted in the transaction that writes the
+//! Service, so two Services can never hold the same IP or port. Load balancer IPs are reserved in the same way. A
+//! controller picks them from an address pool and writes them to the Service's status.
 
 mod cidr;
 mod nodeports;
@@ -24,8 +26,8 @@ use crate::config::ConfigError;
 const ADDRESSES: &str = "/registry/ranges/serviceips/";
 const NODE_PORTS: &str = "/registry/ranges/servicenodeports/";
 const POOL_ADDRESSES: &str = "/registry/ranges/loadbalancerips/";
-/// Number of random attempts before a linear search. While the range is less than half full, all 32 fail with a
-/// probability below one in four billion.
+/// Number of random picks before the allocator falls back to a linear search. While the range is less than half full,
+/// the probability that all 32 picks fail is below one in four billion.
 const RANDOM_PICKS: u32 = 32;
 
 /// The configured Service CIDRs, one per IP family. ClusterIPs are allocated from these before any additional
@@ -134,7 +136,7 @@ fn allocate(review: &mut Review<'_>, old_keys: &BTreeSet<String>) -> Result<(), 
         .collect();
     match dual_stack::init_ip_families(new, review.old, &served) {
         Ok(true) => {}
-        // Validation reports this together with any other errors.
+        // Skip the allocation. The validation plugin reports the problem together with any other errors in the Service.
         Ok(false) => return Ok(()),
         Err(errors) => return Err(Status::invalid(SERVICE, meta::name(new), errors)),
     }
@@ -149,8 +151,8 @@ fn allocate(review: &mut Review<'_>, old_keys: &BTreeSet<String>) -> Result<(), 
     }
 }
 
-/// Reserves a load balancer IP. Returns a conflict if another Service holds it, because the controller may have picked
-/// it from a stale cache and must pick again.
+/// Reserves a load balancer IP. Returns a conflict if another Service holds the IP. The load balancer controller may
+/// have picked the IP based on a stale cache, and the conflict makes it pick again.
 fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Result<(), Status> {
     let store = &review.context().store;
     let Some(allocation) = store.read(key)? else {
@@ -164,7 +166,8 @@ fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Re
         let message = format!("{address} is already allocated to service {namespace}/{name}");
         return Err(Status::conflict(SERVICE, review.name(), &message));
     }
-    // The key is stale: a server from a release without address pools deleted the Service without releasing it.
+    // The allocation key is stale, so overwrite it. A server that runs an older release without address pools deleted
+    // the previous Service without releasing the key.
     review.require_revision(key.to_owned(), allocation.mod_revision);
     review.txn.success.push(Operation::Put {
         key: key.to_owned().into(),
@@ -219,7 +222,7 @@ fn spec_strings(service: &Value, field: &str) -> Vec<String> {
     list.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// Returns the allocation key of an IP, using its canonical form.
+/// Returns the storage key of an IP allocation. The key contains the canonical text form of the IP.
 fn address_key(address: IpAddr) -> String {
     format!("{ADDRESSES}{address}")
 }
@@ -322,7 +325,8 @@ fn cluster_ips(
         let family_ranges = available.iter().filter(|it| it.range.family() == family);
         let family_ranges: Vec<IpRange> = family_ranges.map(|it| it.range).collect();
         let Some(requested) = addresses.get(index) else {
-            // This server has no CIDR of this IP family yet, so leave the allocation to the other servers.
+            // This server has no CIDR of this IP family yet. Skip this family, and leave its allocation to the servers
+            // that have such a CIDR.
             if family_ranges.is_empty() {
                 break;
             }
@@ -337,7 +341,7 @@ fn cluster_ips(
             addresses.push(address.to_string());
             continue;
         };
-        // Validation reports malformed IPs.
+        // Skip a malformed IP, which the validation plugin reports.
         let Ok(address) = requested.parse::<IpAddr>() else {
             return Ok(());
         };
@@ -377,8 +381,9 @@ fn set_cluster_ips(service: &mut Value, addresses: Vec<String>) {
     }
 }
 
-/// Returns the size of the band at the start of a range from which dynamic allocation picks last, to keep it free for
-/// Services that request a specific IP or port. The formula is the same as in Kubernetes.
+/// Returns the size of the static band, which is the part at the start of a range that is kept free for Services that
+/// request a specific IP or port. Dynamic allocation uses the static band only after the rest of the range. The formula
+/// is the same as in Kubernetes.
 fn static_band_size(size: u32, divisor: u32, max: u32) -> u32 {
     const MIN_SIZE: u32 = 16;
     match size {

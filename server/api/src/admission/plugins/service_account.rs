@@ -51,8 +51,8 @@ fn apply_service_account(store: &Store, pod: &mut Value) -> Result<(), Status> {
         );
         return Err(Status::forbidden(POD, meta::name(pod), &message));
     }
-    // The controller creates the `default` service account shortly after the namespace. A pod created in between still
-    // uses it.
+    // A controller creates the `default` service account shortly after the namespace is created. A pod that is created
+    // before the account exists is still assigned to the `default` account.
     let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) else {
         return Ok(());
     };

@@ -1,8 +1,8 @@
 //! Admission warnings for Services whose selector or target ports match no workload.
 //!
-//! Manifests often list a Service before its pods, so a new Service that selects nothing gets a warning only if some
-//! workload with ports is selected by no Service. Problems that persist are reported by the Service's condition and
-//! events.
+//! Manifests often list a Service before its pods, so it is normal for a new Service to select nothing. Such a Service
+//! gets a warning only if the namespace has a workload with ports that no Service selects, which suggests a wrong
+//! selector. Problems that persist are reported by the Service's condition and events.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +65,7 @@ struct Lookup<'a> {
 impl Lookup<'_> {
     fn warnings(&self, service: &Value, is_new: bool) -> Result<Vec<String>, Status> {
         let mut found = Vec::new();
-        // Schema validation rejects a malformed Service.
+        // Return no warnings for a malformed Service, because schema validation rejects it.
         let Ok(typed) = Typed::read(service.clone()) else {
             return Ok(found);
         };
@@ -124,13 +124,14 @@ impl Lookup<'_> {
                     Some("Succeeded" | "Failed")
                 );
                 let owners = object["metadata"]["ownerReferences"].as_array();
-                // An owned workload, such as a Deployment's ReplicaSet, is represented by its owner.
+                // Skip a workload that has an owner, such as a Deployment's ReplicaSet, because the owner's pod
+                // template already represents it.
                 let is_owned = *kind != *POD && owners.is_some_and(|all| !all.is_empty());
                 if is_finished || is_owned {
                     continue;
                 }
                 let name = format!("{} {}", kind.kind(), meta::name(&object));
-                // A pod has the same shape as a pod template.
+                // A pod has the same `metadata` and `spec` fields as a pod template, so both are read in the same way.
                 let template = object.pointer(pointer).cloned().unwrap_or_default();
                 sources.extend(Source::read(name, template));
             }

@@ -1,12 +1,13 @@
-//! Sidecar injection: decides which pods get a proxy, and adds it to them.
+//! Sidecar injection: decides which pods get a proxy, and adds the proxy to those pods.
 //!
 //! The rules follow Istio's webhook. Injection is enabled by the namespace label `istio-injection: enabled` or
-//! `istio.io/rev`, and disabled by `istio-injection: disabled`. Unless the namespace disables it, a pod's
-//! `sidecar.istio.io/inject` label or annotation overrides the namespace. Host-network pods, pods in system namespaces
-//! and pods that already have a proxy are never injected.
+//! `istio.io/rev`, and disabled by `istio-injection: disabled`. A pod's `sidecar.istio.io/inject` label or annotation
+//! overrides the namespace's setting, unless the namespace has `istio-injection: disabled`. Host-network pods, pods in
+//! system namespaces and pods that already have a proxy are never injected.
 //!
-//! A pod may declare an `istio-proxy` container with the image `auto`; its fields override the template. With
-//! `inject.istio.io/templates: gateway`, that container becomes a gateway (Istio's gateway injection).
+//! A pod may declare an `istio-proxy` container with the image `auto`. The fields of that container override the
+//! injection template. With `inject.istio.io/templates: gateway`, that container becomes a gateway (Istio's gateway
+//! injection).
 
 pub(crate) mod template;
 mod user_volumes;
@@ -33,11 +34,11 @@ const REVISION_LABEL: &str = "istio.io/rev";
 /// Annotation that selects the template: `sidecar` (the default) or `gateway`.
 const TEMPLATES: &str = "inject.istio.io/templates";
 const GATEWAY_TEMPLATE: &str = "gateway";
-/// Placeholder image of a container that the template completes.
+/// The placeholder image name of a container whose remaining fields are filled in from the injection template.
 const AUTO: &str = "auto";
 /// System namespaces on which the mesh depends. Their pods are never injected.
 const EXCLUDED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
-/// The namespace of the gateways. A pod in it is injected only if the pod itself opts in.
+/// The namespace of the gateways. A pod in this namespace is injected only if the pod itself opts in.
 const MESH_NAMESPACE: &str = "istio-system";
 
 const IP_RANGES: [&str; 2] = [
@@ -51,7 +52,7 @@ const PORTS: [&str; 4] = [
     "traffic.sidecar.istio.io/excludeOutboundPorts",
 ];
 
-/// Injects the proxy into new pods that should have one.
+/// Injects the proxy into the new pods that are selected for injection.
 pub(super) struct SidecarInjection;
 
 impl BuiltinPlugin for SidecarInjection {
@@ -171,8 +172,8 @@ fn is_port(text: &str) -> bool {
     text.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// Removes the user's `istio-proxy` container from the pod and returns it, without the fields that only the template
-/// sets.
+/// Removes the user's `istio-proxy` container from the pod and returns that container. Fields that only the template
+/// may set are removed from the result.
 fn take_overrides(pod: &mut Value) -> Option<Value> {
     for list in CONTAINER_LISTS {
         let all = pod.get_mut("spec").and_then(|spec| spec.get_mut(list));
@@ -182,7 +183,8 @@ fn take_overrides(pod: &mut Value) -> Option<Value> {
         if let Some(at) = all.iter().position(|each| each["name"] == CONTAINER) {
             let mut overrides = all.remove(at);
             if let Some(fields) = overrides.as_object_mut() {
-                // The pull policy was defaulted for the placeholder image.
+                // Remove the pull policy along with the image, because the policy was defaulted based on the
+                // placeholder image.
                 for field in ["image", "imagePullPolicy"] {
                     fields.remove(field);
                 }
@@ -310,7 +312,8 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             pod_annotations.insert(format!("{PROMETHEUS}{name}"), value.into());
         }
     }
-    // The canonical service name identifies the service in metrics across the Deployments of its versions.
+    // Set the canonical service name. A service may have one Deployment per version, and metrics group all of them
+    // under this name.
     let first_of = |names: &[&str]| {
         names
             .iter()
@@ -345,8 +348,8 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
     Ok(())
 }
 
-/// Returns the name and API path of the pod's workload: the Deployment behind a ReplicaSet, another controller, or the
-/// pod itself.
+/// Returns the name and API path of the pod's workload. The workload is the Deployment if the pod belongs to a
+/// Deployment's ReplicaSet, otherwise the pod's controller, or the pod itself if it has no controller.
 fn workload(pod: &Value) -> (String, String) {
     let namespace = meta::namespace(pod);
     let owner = pod["metadata"]["ownerReferences"]

@@ -15,7 +15,7 @@ use crate::storage::store::{Store, Stored};
 
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// Assigns the default StorageClass to a PVC that specifies none.
+/// Assigns the default StorageClass to a PVC that specifies no class.
 pub(super) struct DefaultStorageClass;
 
 impl BuiltinPlugin for DefaultStorageClass {
@@ -54,7 +54,8 @@ fn default_class(store: &Store) -> Result<Option<String>, Status> {
     Ok(default.map(|class| meta::name(&class).to_owned()))
 }
 
-/// Adds the finalizer that prevents the deletion of a storage object in use. A controller removes it.
+/// Adds the finalizer that prevents the deletion of a storage object while it is in use. A controller removes the
+/// finalizer when the object is no longer in use.
 pub(super) struct StorageObjectInUseProtection;
 
 impl BuiltinPlugin for StorageObjectInUseProtection {

@@ -15,8 +15,8 @@ pub(crate) const TOKEN_SECONDS: i64 = 3607;
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 const SUFFIX_BYTES: usize = 5;
 
-/// Mounts the volume into every container that has no mount at that path, unless the pod or its service account sets
-/// `automountServiceAccountToken: false`.
+/// Mounts the volume into every container that does not already have a mount at `MOUNT_PATH`, unless the pod or its
+/// service account sets `automountServiceAccountToken: false`.
 pub(super) fn mount(pod: &mut Value, account: Option<&Value>) {
     let automount = |value: Option<&Value>| value?.get("automountServiceAccountToken")?.as_bool();
     if automount(pod.get("spec")).or_else(|| automount(account)) == Some(false) {

@@ -8,9 +8,9 @@ use trireme_model::status::Status;
 use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 
-/// How long a pod stays bound to a not-ready or unreachable node before it is evicted. Kubernetes uses 300 s. Trireme
-/// aims to have a lost node's pods running elsewhere within 30 s: detection takes 10 s and startup takes some more,
-/// which leaves 5 s for the node to recover.
+/// How long a pod stays bound to a not-ready or unreachable node before the pod is evicted. Kubernetes uses 300 s.
+/// Trireme aims to have the pods of a lost node running elsewhere within 30 s. Detecting the loss takes 10 s, and
+/// starting the replacement pods takes additional time. That leaves 5 s to wait for the node to recover.
 const DEFAULT_TOLERATION_SECONDS: i64 = 5;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -24,7 +24,8 @@ impl BuiltinPlugin for DefaultTolerationSeconds {
     }
 
     fn handles(&self, review: &Review<'_>) -> bool {
-        // Also runs when an update replaces the tolerations, so that clients need not repeat the defaulted ones.
+        // The plugin also runs when an update replaces the tolerations, so that clients need not repeat the default
+        // tolerations in every update.
         let differs =
             |old: &Value| old["spec"]["tolerations"] != review.object()["spec"]["tolerations"];
         *review.kind() == *POD && review.writes_main_resource() && review.old().is_none_or(differs)

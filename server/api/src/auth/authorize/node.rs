@@ -33,7 +33,7 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
         ("", "services" | "endpoints", "") | ("discovery.k8s.io", "endpointslices", "") => reads,
         ("", "pods", "") => match request.verb {
             "get" | "delete" => is_own_pod(store, node, request),
-            // NodeRestriction admission limits this to mirror pods.
+            // NodeRestriction admission allows a node to create only mirror pods.
             "create" => true,
             "list" | "watch" => {
                 let exact = |of: &FieldSelector| of.exact("spec.nodeName") == Some(node);
@@ -45,7 +45,7 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
         // label.
         ("networking.k8s.io", "networkpolicies", "") => reads,
         ("", "namespaces", "") => {
-            // Nodes can always list the namespaces in ambient mode.
+            // Nodes can always list the namespaces that are labelled for the mesh's ambient mode.
             let selects_ambient =
                 |of: &LabelSelector| of.exact(ambient::LABEL) == Some(ambient::AMBIENT);
             matches!(request.verb, "list" | "watch")

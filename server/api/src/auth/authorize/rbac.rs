@@ -50,7 +50,7 @@ struct BindingObject {
     role_ref: RoleRef,
 }
 
-/// All roles and bindings. Namespaced ones are keyed by namespace first.
+/// All roles and bindings. Roles and RoleBindings, which are namespaced, are keyed by namespace first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policy {
     cluster_roles: BTreeMap<String, Arc<[Rule]>>,
@@ -87,7 +87,8 @@ fn parse_key(key: &[u8]) -> Option<RbacKey<'_>> {
 
 impl Policy {
     pub fn insert(&mut self, key: &[u8], value: &[u8]) {
-        // An unparsable object grants nothing. It passed validation, so this would indicate a server bug.
+        // An unparsable object grants nothing. Stored objects have passed validation, so a parse failure would indicate
+        // a server bug.
         let rules = || {
             serde_json::from_slice::<RoleObject>(value)
                 .unwrap_or_default()
@@ -157,8 +158,8 @@ impl Policy {
         }
     }
 
-    /// Calls `visit` with each rule that applies to the identity and a function that formats the reason. Stops when
-    /// `visit` returns true.
+    /// Calls `visit` for each rule that applies to the identity, passing the rule and a function that formats the
+    /// reason for allowing the request. Stops when `visit` returns true.
     fn visit(
         &self,
         identity: &Identity,

@@ -18,11 +18,11 @@ const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long a request with an unknown key ID waits for a refresh. Most issuers respond within a second.
 const REFRESH_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of requests per issuer that wait for a refresh. Further ones are rejected immediately, because any
-/// client can send arbitrary key IDs.
+/// Maximum number of requests per issuer that may wait for a refresh. Further requests are rejected immediately. The
+/// limit is needed because any client can send tokens with arbitrary key IDs.
 const MAX_WAITERS: usize = 64;
 
-/// An issuer's discovery URL and the CA that verifies it.
+/// An issuer's discovery URL and the CA that verifies the TLS certificate of that endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct JwksSource {
     pub issuer: String,

@@ -1,6 +1,6 @@
-//! The default StorageClass, IngressClass and GatewayClasses. Unlike built-in roles they are created only once: if a
-//! user deletes one or changes the default, the next leader must not undo that. An annotation on the `kube-system`
-//! Namespace, which cannot be deleted, records their creation.
+//! The default StorageClass, IngressClass and GatewayClasses. Unlike built-in roles, these classes are created only
+//! once: if a user deletes a class or makes another class the default, the next leader must not undo the change. Their
+//! creation is recorded in an annotation on the `kube-system` Namespace, which cannot be deleted.
 
 use serde_json::{Value, json};
 use trireme_model::ingress::CONTROLLER;
@@ -50,8 +50,9 @@ fn ingress() -> Value {
     })
 }
 
-/// Returns the default GatewayClasses. They are created only once, like the other classes: if Istio's own controller
-/// used the class `istio`, recreating it after its deletion would adopt that controller's Gateways.
+/// Returns the default GatewayClasses. Like the other classes, they are created only once. A user may delete the class
+/// `istio` so that Istio's own controller can use that name, and recreating the class would then adopt that
+/// controller's Gateways.
 fn gateways() -> [Value; 2] {
     let classes = [
         ("trireme", "Served by the cluster's ingress gateway"),
@@ -91,7 +92,8 @@ async fn create_once(
         let Some(mut object) = namespace.filter(|it| meta::annotation(it, marker).is_none()) else {
             return Ok(());
         };
-        // Write the annotation last, so that both steps are retried after a crash.
+        // Write the annotation last, so that a crash before that point causes both the class creation and the
+        // annotation to be retried.
         for class in classes {
             ensure_object(caller, kind, class.clone()).await?;
         }

@@ -161,7 +161,7 @@ pub(super) const ROLES: &[(&str, &[Rule])] = &[
             ),
         ],
     ),
-    // For third-party node agents. Trireme's own are authorized by the Node authorizer.
+    // This role is for third-party node agents. Trireme's own node agents are authorized by the Node authorizer.
     (
         "system:node",
         &[

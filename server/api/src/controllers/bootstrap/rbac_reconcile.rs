@@ -1,4 +1,5 @@
-//! RBAC reconciliation: each time a leader starts, adds the rules that built-in roles created by an older release lack.
+//! RBAC reconciliation: built-in roles that an older release created may lack newer rules. Each time a leader starts,
+//! it adds the missing rules.
 //!
 //! As in Kubernetes, rules are never removed, and a role is skipped unless its
 //! `rbac.authorization.kubernetes.io/autoupdate` annotation is `true`.

@@ -1,5 +1,5 @@
-//! The default RBAC roles and bindings of Kubernetes. Each kind's rules define what `view`, `edit` and `admin` grant
-//! for it.
+//! The default RBAC roles and bindings of Kubernetes. Each resource kind declares the access that the `view`, `edit`
+//! and `admin` roles grant to its objects.
 
 use std::collections::BTreeMap;
 
@@ -47,8 +47,8 @@ fn cluster_binding(name: &str, role: &str, subjects: &[(&str, &str)]) -> Value {
     })
 }
 
-/// Builds an aggregated ClusterRole, which collects the rules of all roles with its label, including roles added later.
-/// It starts with the built-in rules, and the aggregation controller keeps it up to date.
+/// Builds an aggregated ClusterRole, which collects the rules of all roles that carry its aggregation label, including
+/// roles added later. The role starts with the built-in rules, and the aggregation controller keeps it up to date.
 fn aggregated_role(name: &str, aggregates_into: Option<&str>, rules: Vec<Value>) -> Value {
     let mut role = cluster_role(name, rules);
     role["aggregationRule"] =
@@ -81,7 +81,8 @@ fn merge_rules(lists: [Vec<Value>; 2]) -> Vec<Value> {
     rules
 }
 
-/// Returns one rule per API group, covering the resources that its kinds grant.
+/// Returns one rule per API group. The rule covers the resources that `resources_of` selects from the grants of each
+/// kind in the group.
 fn rules_per_group(
     verbs: &[&str],
     resources_of: impl Fn(&Grants) -> &'static [&'static str],

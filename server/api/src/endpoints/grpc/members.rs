@@ -1,7 +1,8 @@
 //! `trireme.v1.Members`: streams the member list and this server's quorum status to clients.
 //!
-//! A list is sent only after a linearizable read, so a stale or isolated server never reports one. One shared monitor
-//! repeats that read while any stream is open; an idle stream has no timer and sends nothing.
+//! The member list is sent only after a linearizable read, so a stale or isolated server never reports a member list.
+//! While any stream is open, a single shared monitor repeats that read. An idle stream has no timer of its own and
+//! sends nothing.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -18,8 +19,8 @@ use trireme_raft::Replica;
 
 /// Interval between quorum checks. A check costs one Raft heartbeat round.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout of a quorum check. It is longer than a leader election, yet leaves a node most of its 10 s lease to fail
-/// over to another server.
+/// Timeout of a quorum check. It is longer than a leader election, but short enough that a node still has most of its
+/// 10 s lease left to fail over to another server.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Service {
@@ -51,7 +52,7 @@ async fn check(replica: &Replica) -> MemberList {
     }
 }
 
-/// Repeats [`check`] until it is dropped.
+/// A background task that runs [`check`] repeatedly until the `Monitor` is dropped.
 struct Monitor {
     /// `None` until the first check has finished.
     latest: watch::Receiver<Option<MemberList>>,
@@ -93,15 +94,17 @@ impl Subscription {
                 if is_unchanged {
                     self.latest.changed().await.ok()?;
                 } else {
-                    // The monitor may never observe the state that this stream sent, so do not wait indefinitely.
+                    // The monitor's list differs from the list that this stream sent last. The monitor may never
+                    // observe the state that the stream sent, so wait for the monitor's next change only for a limited
+                    // time.
                     let _ = tokio::time::timeout(CHECK_INTERVAL, self.latest.changed()).await;
                 }
             }
             let has_quorum = self.latest.borrow().as_ref().map(|list| list.has_quorum);
             let list = match has_quorum {
                 Some(false) => MemberList::default(),
-                // Check again instead of using the monitor's list, which may be older than one that the client got from
-                // another server. Concurrent checks share one linearizable read.
+                // Check again instead of using the monitor's list, which may be older than a list that the client has
+                // already received from another server. Concurrent checks share one linearizable read.
                 _ => check(&self.replica).await,
             };
             if self.sent.as_ref() != Some(&list) {

@@ -42,7 +42,7 @@ pub(super) struct Service {
     handler: Arc<Handler>,
 }
 
-/// The state of one gRPC call: the caller's identity, and what metrics and the audit log record.
+/// The state of one gRPC call: the caller's identity, and the data that is recorded in the metrics and the audit log.
 struct Call {
     handler: Arc<Handler>,
     identity: Identity,
@@ -376,7 +376,8 @@ async fn create(call: &mut Call, request: v1::CreateRequest) -> Result<v1::Objec
     let target = call
         .target(&request.resource, &request.namespace, &request.name)
         .await?;
-    // As in a REST path, only a subresource is authorized by name.
+    // Authorize a create without the object's name, except on a subresource. This matches REST, where the path of a
+    // create request contains a name only for a subresource.
     let mut collection = target.clone();
     if target.subresource_name().is_empty() && !target.kind.is_virtual() {
         collection.name.clear();

@@ -1,4 +1,4 @@
-//! Audit annotations that admission webhooks and policies add to a request, including a rejected one.
+//! Audit annotations that admission webhooks and policies add to a request, even if the request is rejected.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

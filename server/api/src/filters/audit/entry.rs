@@ -134,8 +134,8 @@ impl Entry {
         Some(entry)
     }
 
-    /// Records the authorization reason if the request is allowed. Denials, including those from later checks such as
-    /// for nodes, are derived from the response code.
+    /// Records the authorizer's reason if the request is allowed. A denial is not recorded here but derived from the
+    /// response code, which also covers denials by later checks, such as the checks on requests from nodes.
     fn authorize(&mut self, auditor: &Auditor, origin: &Origin<'_>, info: &RequestInfo<'_>) {
         let identity = origin.impersonated.unwrap_or(origin.user);
         let decision = auditor.authorizer.decide(identity, &info.attributes());
@@ -145,7 +145,8 @@ impl Entry {
         }
     }
 
-    /// Adds admission's audit annotations. A request that reached admission was authorized.
+    /// Adds the audit annotations that admission produced. If no authorization decision is recorded yet, records
+    /// `allow`, because only authorized requests reach admission.
     pub fn annotate(&mut self, annotations: Annotations) {
         for (name, value) in annotations {
             let all = self
@@ -158,7 +159,7 @@ impl Entry {
         }
     }
 
-    /// Records the request body and completes `objectRef` from it.
+    /// Records the request body, and fills in the event's `objectRef` from the object in the body.
     pub fn record_request(&mut self, object: &Value) {
         if let Some(Value::Object(object_ref)) = self.event.get_mut("objectRef") {
             let found = [
@@ -245,8 +246,8 @@ impl Entry {
     }
 }
 
-/// Logs a request whose client disconnected before the response, because it may still have taken effect. The messages
-/// match Kubernetes.
+/// Logs a request whose client disconnected before the response was sent, because the request may still have taken
+/// effect. The status messages match those of Kubernetes.
 impl Drop for Entry {
     fn drop(&mut self) {
         if self.is_complete {
@@ -281,7 +282,8 @@ impl CompletionGuard {
         }
     }
 
-    /// Returns its argument unchanged. Calling this from a closure moves the guard into it.
+    /// Returns its argument unchanged. Calling this method in a `move` closure makes the closure own the guard, so that
+    /// the guard lives as long as the closure.
     pub fn pass<T>(&self, part: T) -> T {
         part
     }

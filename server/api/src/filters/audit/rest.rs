@@ -16,7 +16,7 @@ use crate::request::identity::Identity;
 use crate::request::respond::{self, Body};
 use crate::request::route::{self, RequestInfo};
 
-/// The header that carries the audit ID. It is set on every response, and a client may supply its own.
+/// The header that carries the audit ID. It is set on every response. A client may supply its own ID in the request.
 pub(crate) const ID_HEADER: &str = "audit-id";
 /// Longer audit IDs are truncated, as in kube-apiserver.
 const MAX_ID_BYTES: usize = 64;

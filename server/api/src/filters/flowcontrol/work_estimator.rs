@@ -7,8 +7,8 @@ use trireme_model::kinds::Kind;
 
 /// Bytes of listed objects per seat, as in Kubernetes.
 const SEAT_BYTES: u64 = 100_000;
-/// Maximum number of collections tracked. Only those larger than one seat are tracked, because only the largest few
-/// matter.
+/// Maximum number of collections whose size is tracked. Only collections that need more than one seat to list are
+/// tracked, because only the few largest collections affect the estimates.
 const MAX_COLLECTIONS: usize = 1024;
 
 #[derive(Clone, Copy)]

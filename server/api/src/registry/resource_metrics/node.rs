@@ -13,7 +13,7 @@ use trireme_model::status::Status;
 use crate::egress::Egress;
 use crate::egress::node_client::{self, NodeClient};
 
-/// Measurement window when there is no recent sample. A shorter one would be dominated by bursts.
+/// Measurement window when there is no recent sample. A shorter window would be dominated by bursts of CPU usage.
 const FIRST_WINDOW: Duration = Duration::from_secs(2);
 /// Minimum window for computing a CPU rate.
 const MIN_WINDOW: SignedDuration = SignedDuration::from_secs(1);

@@ -19,7 +19,8 @@ use crate::request::params::{Params, WriteOptions};
 use crate::request::route::Target;
 use crate::storage::store::{Store, Stored};
 
-/// Maximum number of evictions per PDB that the controller has not confirmed yet, as in Kubernetes.
+/// Maximum number of evictions per PodDisruptionBudget (PDB) that the disruption controller has not confirmed yet, as
+/// in Kubernetes.
 const MAX_DISRUPTED_PODS: usize = 2000;
 /// `Retry-After` for a PDB that the controller has not processed yet, as in Kubernetes.
 const STALE_BUDGET_RETRY_SECONDS: u32 = 10;
@@ -72,7 +73,8 @@ fn join(txn: &mut Txn, budget_update: Txn) {
     txn.success.extend(budget_update.success);
 }
 
-/// Returns the precondition and PDB update to commit with the eviction. Fails if the PDB does not allow it.
+/// Returns the precondition and the PDB update to commit with the eviction. Fails if the PDB does not allow the
+/// eviction.
 fn budget_txn(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, Status> {
     let mut budget_update = Txn::default();
     let phase = pod["status"]["phase"].as_str().unwrap_or("");
@@ -136,8 +138,9 @@ fn number(status: &Value, field: &str) -> i64 {
     status[field].as_i64().unwrap_or(0)
 }
 
-/// Returns true if an unready pod can be evicted without using the budget. By default this requires enough healthy
-/// pods, because the application may depend on a pod that is still starting.
+/// Returns true if an unready pod can be evicted without consuming the disruption budget. By default, this is allowed
+/// only if the PDB has its desired number of healthy pods, because otherwise the application may depend on a pod that
+/// is still starting.
 fn allows_unready_eviction(budget: &Value) -> bool {
     let status = &budget["status"];
     let (healthy, desired) = (

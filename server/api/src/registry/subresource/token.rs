@@ -142,7 +142,7 @@ fn bound_object(
         .filter(|reference| !reference.is_null())
     else {
         return match caller.identity.node() {
-            // A node may only request tokens that are bound to its pods.
+            // A node may only request tokens that are bound to a pod on that node.
             Some(node) => {
                 let message = format!("node {node:?} requested a token that is not bound to a pod");
                 Err(Status::forbidden(&target.kind, &target.name, &message))

@@ -9,8 +9,8 @@ use crate::admission::{AdmissionContext, Decisions, Halt, Write};
 use crate::storage::store::{Freshness, Store};
 
 /// Maximum number of conflicts before a write fails. Each conflict means that a concurrent write succeeded. With the
-/// backoff below, 16 is enough for a few hundred concurrent writers on one object. Calling an external admission plugin
-/// again also counts as a conflict.
+/// backoff below, 16 attempts are enough for a few hundred concurrent writers on one object. A repeated call to an
+/// external admission plugin also counts as a conflict.
 const MAX_CONFLICTS: u32 = 16;
 /// Backoff after the first conflict. Doubles up to `MAX_BACKOFF_MS`, with jitter.
 const INITIAL_BACKOFF_MS: u64 = 1;
@@ -38,8 +38,8 @@ impl Attempts {
         Ok(())
     }
 
-    /// Prepares the next attempt after one halted, by catching up or calling an external plugin. An error is the final
-    /// result of the request.
+    /// Prepares the next attempt after the previous attempt halted, either by waiting for this server to catch up or by
+    /// calling an external admission plugin. An error is the final result of the request.
     pub async fn resume(&mut self, write: &Write<'_>, halt: Halt) -> Result<(), Status> {
         match halt {
             Halt::Rejected(status) if self.fresh => Err(status),

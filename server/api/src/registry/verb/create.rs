@@ -58,11 +58,12 @@ pub(crate) async fn create(caller: &Caller<'_>, request: CreateRequest) -> Resul
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FieldTracking {
     Update,
-    /// Server-side apply has already recorded them.
+    /// Server-side apply has already recorded the `managedFields`.
     Applied,
 }
 
-/// Creates an object that has passed the schema check and been converted to the kind's working version.
+/// Creates an object that has passed the schema check and has been converted to the kind's working version, the API
+/// version in which the server processes the kind.
 pub(crate) async fn create_checked(
     caller: &Caller<'_>,
     mut target: Target,
@@ -99,9 +100,9 @@ pub(crate) async fn create_checked(
             Ok(admitted) => admitted,
             Err(halt) => {
                 if let Err(rejection) = Box::pin(attempts.resume(&write, halt)).await {
-                    // If a client retries an apply whose first response was lost, admission rejects the IPs and ports
-                    // that the first attempt allocated. Return `AlreadyExists`, so that the apply is repeated as an
-                    // update.
+                    // A client may retry an apply that succeeded but whose response was lost. Admission then rejects
+                    // the retry, because the first attempt already allocated the requested IPs and ports. Return
+                    // `AlreadyExists` instead, so that the apply is repeated as an update.
                     return match track {
                         FieldTracking::Applied if store.read(&target.key())?.is_some() => {
                             Err(Status::already_exists(&target.kind, &target.name))
@@ -145,7 +146,8 @@ pub(crate) async fn create_checked(
                 conversion::document(&caller.registry.egress, &target.kind, stored).await?,
             ));
         }
-        // The state that made the transaction fail has already been applied locally.
+        // This server has already applied the write that made the transaction fail, so a local read shows whether the
+        // name is taken.
         if store.read(&target.key())?.is_some() {
             if !generated {
                 return Err(Status::already_exists(&target.kind, &target.name));

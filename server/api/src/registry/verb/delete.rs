@@ -31,7 +31,8 @@ pub(crate) async fn delete(
     remove(caller, target, options).await
 }
 
-/// Deletes an object without authorizing the caller. For callers that have already done so, such as delete collection.
+/// Deletes an object without an authorization check. For use by verbs that have already authorized the request, such as
+/// deletecollection.
 pub(crate) async fn remove(
     caller: &Caller<'_>,
     target: &Target,
@@ -60,7 +61,7 @@ pub(crate) fn propose(
         &options.resource_version,
     )?;
     let mut review = Review::new(write, Some(current), Value::Null);
-    // An eviction has already passed admission as an Eviction.
+    // Skip admission for an eviction, which has already passed admission as an Eviction object.
     if target.subresource.is_none() {
         review.mutate(decisions)?;
         review.validate(decisions)?;
@@ -92,7 +93,7 @@ pub(crate) fn propose(
     Ok((proposal, feedback))
 }
 
-/// Returns the kind's default propagation policy, unless an earlier deletion has set one.
+/// Returns the kind's default propagation policy, or `None` if an earlier delete request has already set a policy.
 fn default_propagation(kind: &Kind, current: &Value) -> Option<Propagation> {
     let finalizers = meta::finalizers(current);
     let has_policy = finalizers
@@ -129,7 +130,7 @@ fn grace_seconds(kind: &Kind, current: &Value, options: &DeleteOptions) -> i64 {
             .unwrap_or("")
             .to_owned()
     };
-    // A repeated delete without a grace period keeps the existing one.
+    // A repeated delete that specifies no grace period keeps the grace period of the earlier delete.
     if let Some(earlier) = meta::deletion_grace_period_seconds(current)
         && earlier > 0
         && meta::deletion_timestamp(current).is_some()

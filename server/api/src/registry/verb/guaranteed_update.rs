@@ -31,13 +31,15 @@ pub(crate) enum Proposal {
 pub(crate) enum UpdateResult {
     /// The stored bytes, whether newly written or unchanged.
     Stored(Stored),
-    /// The object in its working version, if that differs from the storage version, or the result of a dry run.
+    /// A decoded object: either the object in its working version, if the working version differs from the storage
+    /// version, or the result of a dry run.
     Decoded(Value),
     Deleted(Value),
 }
 
-/// Updates or deletes an existing object, retrying on conflict. `decide` is called on every attempt with the object in
-/// its working version, including its resourceVersion. Returns the feedback of the final attempt.
+/// Updates or deletes an existing object, retrying on conflict. `decide` is called on every attempt with the current
+/// object, converted to its working version and including its resourceVersion. Returns the result together with the
+/// admission feedback of the final attempt.
 pub(crate) async fn guaranteed_update(
     registry: &Registry,
     write: &Write<'_>,
@@ -46,7 +48,7 @@ pub(crate) async fn guaranteed_update(
     let kind = &write.kind;
     let store = &registry.store;
     let converts = conversion::is_needed(kind);
-    // A binding does not change the metadata, so most of it need not be decoded or re-encoded.
+    // A binding does not change the metadata, so most of the metadata need not be decoded or re-encoded.
     let content_only = write.target.subresource_name() == "binding";
     let key = write.target.key();
     let mut attempts = Attempts::begin(write.context).await?;
@@ -166,15 +168,16 @@ pub(crate) async fn guaranteed_update(
             };
             return Ok((changed, feedback));
         }
-        // The failed transaction has been applied locally, so the next read sees the winning write.
+        // By the time the transaction fails, this server has applied the log up to that transaction, so the next read
+        // sees the conflicting write.
         if !attempts.on_conflict().await {
             return Err(Status::modified(&write.target.kind, &write.target.name));
         }
     }
 }
 
-/// Builds the transaction that puts or deletes an object if it still has `revision` (0 if it must not exist), combined
-/// with the additional preconditions and writes.
+/// Builds a transaction that puts or deletes an object if the object is still at `revision`. A `revision` of 0 requires
+/// that the object does not exist. The transaction also includes the preconditions and writes of `extra_txn`.
 pub(crate) fn transaction(
     key: &str,
     revision: Revision,

@@ -34,8 +34,8 @@ pub(crate) struct ListRequest {
     pub selection: Selection,
     /// Maximum number of items per page. 0 means no limit.
     pub limit: usize,
-    /// Size in bytes at which a page ends even with fewer than `limit` items. Such a list omits `remainingItemCount`. 0
-    /// means no limit.
+    /// Size in bytes at which a page ends even if it has fewer than `limit` items. 0 means no limit. If this limit is
+    /// set, the list omits `remainingItemCount`.
     pub limit_bytes: usize,
     pub continue_token: String,
     pub resource_version: String,
@@ -117,7 +117,7 @@ impl Listing {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Continue {
     v: String,
-    /// The list's revision. 0 means the latest, and is used after the original revision was compacted.
+    /// The list's revision. 0 means the latest revision, and is used after the original revision has been compacted.
     rv: Revision,
     start: String,
     /// The number of remaining objects, if known, so that they need not be counted again.
@@ -178,7 +178,7 @@ pub(crate) async fn list(caller: &Caller<'_>, request: &ListRequest) -> Result<L
     collect(caller, request).await
 }
 
-/// Lists a collection without authorizing the caller. For callers that have already done so.
+/// Lists a collection without an authorization check. For use by verbs that have already authorized the request.
 pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Result<Listing, Status> {
     let kind = request.target.kind.clone();
     let prefix = kind.prefix(request.target.namespace.as_deref());
@@ -293,7 +293,8 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
             let next = String::from_utf8_lossy(&next);
             listing.continue_token = Continue::encode(at, &next, listing.remaining);
         }
-        // Record the collection's size, from which the seats of the next list are estimated.
+        // Record the collection's size. API Priority and Fairness uses it to estimate the seats for the next list
+        // request.
         if request.continue_token.is_empty() && (!more || listing.remaining.is_some()) {
             let all = scanned + listing.remaining.unwrap_or_default();
             let all_bytes = scanned_bytes * all / scanned.max(1);
@@ -387,7 +388,8 @@ fn plan(request: &ListRequest, prefix: &str) -> Result<Plan, Status> {
         (Some(revision), VersionMatch::NotOlderThan) => {
             plan(Freshness::NotOlderThan(revision), None)
         }
-        // For backward compatibility, a paginated list with a resourceVersion but no `resourceVersionMatch` is exact.
+        // For backward compatibility, a paginated list with a resourceVersion but no `resourceVersionMatch` reads at
+        // exactly that resourceVersion.
         (Some(revision), VersionMatch::Unset) if request.limit > 0 => {
             plan(Freshness::NotOlderThan(revision), Some(revision))
         }

@@ -206,7 +206,7 @@ pub(crate) async fn server_side(
         )
         .await;
         match created {
-            // The object was created concurrently, so apply to it.
+            // The object was created concurrently, so retry the apply as an update of that object.
             Err(status) if status.reason == "AlreadyExists" => backoff(attempt).await,
             Err(status) => return Err(status),
             Ok(mut created) => {
@@ -223,7 +223,8 @@ pub(crate) async fn server_side(
     Err(Status::modified(&target.kind, &target.name))
 }
 
-/// Applies a Scale as the parent object's replicas field, so that it conflicts with that field's other managers.
+/// Applies a Scale as a server-side apply of the parent object's replicas field, so that the apply conflicts with the
+/// other managers of that field.
 async fn apply_scale(
     caller: &Caller<'_>,
     target: &Target,

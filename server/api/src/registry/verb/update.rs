@@ -294,12 +294,13 @@ impl<'a> Edit<'a> {
     }
 }
 
-/// Proposes to store the object, or to delete it if this write removes the last obstacle to a pending deletion.
+/// Proposes to store the object. If this write completes a pending deletion, for example by removing the last
+/// finalizer, proposes to delete the object instead.
 fn proposal(target: &Target, current: &Value, new: Value, txn: Txn) -> Proposal {
     if !deletion_complete(target, &new) {
         return Proposal::Put { object: new, txn };
     }
-    // Discard the allocations of this write, since the object is being deleted.
+    // Discard the IP and port allocations of this write, since the object is being deleted.
     let mut txn = Txn::default();
     service::release_allocations(&target.kind.stored(), current, &mut txn);
     Proposal::Delete { last: new, txn }
@@ -309,7 +310,8 @@ fn proposal(target: &Target, current: &Value, new: Value, txn: Txn) -> Proposal 
 pub(crate) fn deletion_complete(target: &Target, object: &Value) -> bool {
     let has_finalizers = !meta::finalizers(object).is_empty()
         || target.kind == *kinds::NAMESPACE && !namespace_finalizers(object).is_empty();
-    // During a pod's grace period, its node completes the deletion, even if the last finalizer is removed.
+    // During a pod's grace period, removing the last finalizer does not delete the pod. The pod's node completes the
+    // deletion.
     let graceful = meta::deletion_grace_period_seconds(object).is_some_and(|seconds| seconds > 0);
     meta::deletion_timestamp(object).is_some() && !has_finalizers && !graceful
 }

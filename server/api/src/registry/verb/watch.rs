@@ -24,12 +24,12 @@ use crate::request::route::Target;
 use crate::storage::document::Document;
 use crate::storage::store::{Freshness, prefix_range, range_error};
 
-/// A watch without a timeout ends after a random time between this and `MAX_TIMEOUT`, as in kube-apiserver. This
-/// rebalances clients after a server was down.
+/// A watch without a timeout ends after a random time between `MIN_TIMEOUT` and `MAX_TIMEOUT`, as in kube-apiserver.
+/// The clients then reconnect, which spreads them over all servers again after a server was down.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1800);
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Interval between bookmarks on an idle watch. kube-apiserver's one minute is too long for clients to resume after
-/// compaction, and a bookmark costs only about 200 bytes.
+/// Interval between bookmarks on an idle watch. With kube-apiserver's interval of one minute, the revision of a
+/// client's last bookmark could be compacted before the client resumes from it. A bookmark costs only about 200 bytes.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which an idle watch checks that this server still has contact with the quorum. It must be longer than
 /// the interval of the replica's progress reports, because each check restarts the wait for the next report.
@@ -63,7 +63,8 @@ pub(crate) enum Item {
     Error(Status),
 }
 
-/// An open watch. A slow consumer reads past events from the store until they are compacted.
+/// An open watch. A consumer that falls behind reads the missed events from the store, as long as they have not been
+/// compacted.
 pub(crate) struct Watcher {
     registry: Arc<Registry>,
     pub kind: Kind,

@@ -1,5 +1,5 @@
-//! JSON field ordering. The order has no meaning, but some clients' tests compare serialized text, so these cases use
-//! Kubernetes' order.
+//! JSON field ordering. Field order has no meaning in JSON, but the tests of some clients compare serialized text. This
+//! module reproduces Kubernetes' order for the affected responses.
 
 use serde::{Serialize, Serializer};
 use serde_json::Value;

@@ -17,8 +17,9 @@ fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
 /// Returns true if the client is a browser that is connected directly, which is the only case in which the `Origin`
 /// check applies.
 ///
-/// Non-browser WebSocket clients send arbitrary `Origin` values, and behind `kubectl proxy` the origin is the proxy's,
-/// so both are excluded. A page cannot forge `X-Forwarded-For` to skip the check, because this server grants no CORS
+/// Two kinds of client are exempt from the check: non-browser WebSocket clients, which send arbitrary `Origin` values,
+/// and browsers behind `kubectl proxy`, which send the proxy's origin. Proxied requests are recognized by
+/// `X-Forwarded-For`. A web page cannot forge that header to skip the check, because this server grants no CORS
 /// permissions.
 pub(super) fn is_browser(headers: &HeaderMap) -> bool {
     let agent = text(headers, header::USER_AGENT).unwrap_or_default();
@@ -54,8 +55,8 @@ pub(super) fn isolate(headers: &mut HeaderMap) {
     headers.remove("service-worker-allowed");
 }
 
-/// Moves a bearer token from the WebSocket subprotocols to the `Authorization` header, so that it is not forwarded to a
-/// node or pod.
+/// Moves a bearer token from the WebSocket subprotocols to the `Authorization` header. That header is never forwarded,
+/// so the token does not reach a node or pod.
 pub(super) fn take_token(headers: &mut HeaderMap) -> Result<(), Status> {
     let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
     let offered = offered.flat_map(|it| it.to_str().unwrap_or_default().split(','));

@@ -1,12 +1,13 @@
-//! Failover for clients that do not watch `trireme.v1.Members`: kubectl, client-go, Envoy and proxies of older
-//! releases.
+//! Failover for clients that do not watch `trireme.v1.Members`: kubectl, client-go, Envoy and the mesh proxies of older
+//! Trireme releases.
 //!
 //! These clients keep using a connection for as long as it is open. A server that has lost contact with the quorum
 //! therefore closes connections gracefully, so that the client reconnects through its load balancer or the `kubernetes`
 //! Service.
 //!
-//! An isolated server cannot know whether the other servers have a quorum. It still accepts new connections and xDS
-//! streams, and serves them from its last state.
+//! An isolated server cannot know whether the other servers have a quorum, so a client may have no better server to
+//! use. The isolated server therefore still accepts new connections and xDS streams, and serves them from its last
+//! state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::request::respond::Body;
 
-/// Minimum age of a connection that is closed after a 503 response. This limits the rate of TLS handshakes in a cluster
-/// without quorum.
+/// A connection is closed after a 503 response only if it is at least this old. This limits the rate of TLS handshakes
+/// in a cluster without quorum.
 const MIN_CONNECTION_AGE: Duration = Duration::from_secs(10);
 /// How often an xDS stream checks for contact with the quorum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -135,7 +136,7 @@ mod tests {
         assert_eq!(frame.into_trailers().unwrap()["grpc-status"], "14");
         assert!(body.frame().await.is_none() && first.close.is_cancelled());
 
-        // A client that reconnects has found no better server, so its stream stays open.
+        // A client that reconnects to the isolated server has found no better server, so its new stream stays open.
         let mut body = connection(&lost)
             .apply(true, response(StatusCode::OK))
             .into_body();

@@ -17,7 +17,8 @@ struct DeletionMetadata {
 }
 
 pub(super) fn is_terminating(json: &[u8]) -> Result<bool, Error> {
-    // Fast path: every create checks this on its namespace.
+    // Fast path that avoids parsing. It matters because every create request checks whether its namespace is
+    // terminating.
     if std::str::from_utf8(json).is_ok_and(|text| !text.contains("deletionTimestamp")) {
         return Ok(false);
     }

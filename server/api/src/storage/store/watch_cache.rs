@@ -19,8 +19,8 @@ pub(crate) trait WatchCache: Send + 'static {
     /// Rebuilds the cache from the current objects and returns the revision of the read.
     fn reload(&mut self, store: &Store) -> Result<Revision, String>;
 
-    /// Applies the events up to `revision`, which may be none. A cache of a few rarely changing objects can simply
-    /// reload.
+    /// Applies the events up to `revision`. `events` may be empty. A cache that holds only a few rarely changing
+    /// objects can implement this method by reloading.
     fn apply_events(
         &mut self,
         store: &Store,
@@ -56,7 +56,7 @@ pub(crate) fn spawn_watch_cache<F: WatchCache>(
     }))
 }
 
-/// Applies events until the watch ends, and returns the reason.
+/// Applies events until the watch ends, and returns the reason why it ended.
 async fn run_watch(
     store: &Store,
     prefix: &str,

@@ -1,5 +1,5 @@
 //! DaemonSet pod placement: decides which nodes should run a daemon pod and pins each pod to its node with node
-//! affinity. The scheduler then binds it like any other pod.
+//! affinity. The scheduler then binds the pod like any other pod.
 
 use std::sync::Arc;
 
@@ -62,7 +62,8 @@ pub(super) fn daemon_pod_spec(template: &PodTemplateSpec) -> PodSpec {
     spec
 }
 
-/// Returns whether a pod with this spec should run on the node, and whether an existing one may keep running.
+/// Returns two flags: whether a pod with this spec should run on the node, and whether such a pod may keep running if
+/// it is already on the node.
 pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool) {
     let name = node.metadata.name.as_deref();
     let fixed_node = pod_spec.node_name.as_deref().filter(|it| !it.is_empty());

@@ -57,8 +57,8 @@ pub(super) fn steps<'v>(
     steps
 }
 
-/// Plans the deletion of a node's terminated and duplicate pods. Returns true if the node has no such pods, so that it
-/// can take part in a rolling update.
+/// Plans the deletion of a node's terminated and duplicate pods. Returns true if the node has no such pods, in which
+/// case the node can take part in a rolling update.
 fn cleanup_node<'v>(
     view: &View,
     placement: &NodePlacement<'v>,
@@ -123,7 +123,7 @@ impl Bounds {
         let surge = amount(rolling.and_then(|it| it.max_surge.as_ref()));
         let unavailable = amount(rolling.and_then(|it| it.max_unavailable.as_ref()));
         Bounds {
-            // If both limits were 0, the update could never progress.
+            // If `maxSurge` and `maxUnavailable` were both 0, the update could never progress.
             unavailable: if surge == 0 { unavailable.max(1) } else { 0 },
             surge,
         }

@@ -70,7 +70,8 @@ impl Bounds {
             replicas,
             false,
         );
-        // If both limits were 0 (for example after rounding down), the rollout could never progress.
+        // If `maxSurge` and `maxUnavailable` were both 0 (for example after rounding down), the rollout could never
+        // progress.
         if max_surge == 0 && max_unavailable == 0 {
             max_unavailable = 1;
         }

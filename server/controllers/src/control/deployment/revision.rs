@@ -33,7 +33,7 @@ pub(super) fn integer_annotation(metadata: &ObjectMeta, name: &str) -> Option<i6
     annotation(metadata, name)?.parse().ok()
 }
 
-/// Returns the revision number that follows the highest one among the old ReplicaSets.
+/// Returns the next revision number: one more than the highest revision among the old ReplicaSets.
 pub(super) fn next_revision(old: &[ReplicaSet]) -> i64 {
     old.iter()
         .filter_map(|set| integer_annotation(&set.metadata, REVISION))
@@ -46,8 +46,8 @@ fn annotations(set: &mut ReplicaSet) -> &mut BTreeMap<String, String> {
     set.metadata.annotations.get_or_insert_default()
 }
 
-/// Records on a ReplicaSet the Deployment size for which it was last scaled. Proportional scaling reads these
-/// annotations, and they distinguish a scaling event from a rollout.
+/// Annotates a ReplicaSet with the Deployment's size at the time that the ReplicaSet was last scaled. The annotations
+/// are used for proportional scaling, and to distinguish a scaling event from a rollout.
 pub(super) fn set_replicas_annotations(set: &mut ReplicaSet, bounds: &Bounds) {
     let annotations = annotations(set);
     annotations.insert(DESIRED_REPLICAS.to_owned(), bounds.replicas.to_string());

@@ -1,7 +1,7 @@
 //! Rollout scaling: computes the next size of each of a Deployment's ReplicaSets.
 //!
 //! A [`Rollout`] holds working copies of the ReplicaSets. The functions here modify the copies, and every copy that
-//! ends up different from its original is written.
+//! ends up different from its original is written to the API server.
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 
@@ -108,8 +108,9 @@ impl Rollout {
             .is_some_and(|newest| newest.resize(size, &bounds))
     }
 
-    /// Scales down the old ReplicaSets as far as the new one has replaced them. Unavailable pods are removed first,
-    /// then available ones, oldest ReplicaSet first, as long as `min_available` remain.
+    /// Scales down the old ReplicaSets to the extent that the new ReplicaSet has replaced their pods. Unavailable pods
+    /// are removed first. Available pods are removed next, starting with the oldest ReplicaSet, as long as at least
+    /// `min_available` available pods remain.
     pub fn scale_down_old(&mut self) -> bool {
         let newest = self.newest.as_ref();
         let newest_unavailable = newest.map_or(0, |it| (it.size() - it.available).max(0));

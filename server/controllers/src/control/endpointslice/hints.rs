@@ -1,9 +1,9 @@
 //! EndpointSlice topology hints, which nodes use to route connections to nearby endpoints.
 //!
 //! With `trafficDistribution`, each endpoint is hinted for its own zone or node. With the annotation
-//! `service.kubernetes.io/topology-mode: Auto` (Topology Aware Routing), each zone gets endpoints in proportion to its
-//! nodes' allocatable CPU, borrowed from other zones if it has too few. Hints are omitted if they would overload an
-//! endpoint. The safeguards and thresholds are those of Kubernetes.
+//! `service.kubernetes.io/topology-mode: Auto` (Topology Aware Routing), each zone is assigned endpoints in proportion
+//! to its nodes' allocatable CPU. A zone with too few endpoints of its own is assigned endpoints from other zones.
+//! Hints are omitted if they would overload an endpoint. The safeguards and thresholds are those of Kubernetes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -143,7 +143,7 @@ impl ScaleLimiter<'_> {
         )
     }
 
-    /// Returns the furthest replica count that the scaling policies currently allow in one direction.
+    /// Returns the highest (if `up` is true) or lowest replica count that the scaling policies currently allow.
     fn limit(&self, up: bool) -> i32 {
         let rules = self.rules(up);
         let select = rules.select_policy.as_deref();

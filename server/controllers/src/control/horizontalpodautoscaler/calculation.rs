@@ -1,5 +1,5 @@
 //! HPA replica calculator: computes the replica count that brings one metric to its target value. Pods without metrics
-//! are counted conservatively, so that they dampen the change.
+//! are assumed to have a usage that reduces the size of the scaling step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ type Pods = BTreeMap<ObjectKey, PodUsage>;
 /// Values in milli-units, by pod name.
 pub(super) type PodValues = BTreeMap<String, i64>;
 
-/// The inputs for evaluating a metric, other than its own spec.
+/// The inputs for evaluating a metric, other than the metric's spec.
 pub(super) struct MetricContext<'a> {
     pub now: Timestamp,
     pub namespace: &'a str,
@@ -52,7 +52,8 @@ pub(super) struct Proposal {
     pub status: MetricStatus,
 }
 
-/// The reason that a metric could not be evaluated, for the event, the condition and the count of invalid metrics.
+/// The reason why a metric could not be evaluated. It is reported in an event and in the HPA's condition, and the
+/// metric is counted as invalid.
 pub(super) struct Failure {
     pub reason: &'static str,
     pub message: String,
@@ -200,7 +201,7 @@ fn calculate_for_resource(
 #[derive(Default)]
 pub(super) struct PodGroups {
     pub ready: usize,
-    /// Pods that are starting or unready, so their usage is not meaningful yet.
+    /// Pods that are starting or unready, and whose usage is therefore not meaningful yet.
     pub unready: BTreeSet<String>,
     /// Running pods without metrics.
     pub missing: BTreeSet<String>,
@@ -266,8 +267,8 @@ fn group_pods(
     Ok((used, groups))
 }
 
-/// Returns true if a pod's CPU sample is usable. Samples taken during startup are not, because startup uses more CPU
-/// than normal operation.
+/// Returns true if a pod's CPU sample is usable. Samples taken during startup are not usable, because a starting pod
+/// uses more CPU than it does in normal operation.
 fn is_cpu_sample_usable(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
     let status = pod.status.as_ref();
     let started = status.and_then(|status| status.start_time.as_ref());
@@ -326,7 +327,7 @@ fn requests(
     Ok(all)
 }
 
-/// Returns true if the usage ratio is within the tolerance of 1, so that no scaling is needed.
+/// Returns true if the usage ratio differs from 1 by no more than the tolerance, in which case no scaling is needed.
 pub(super) fn within_tolerance(
     ratio: f64,
     behavior: Option<&HorizontalPodAutoscalerBehavior>,

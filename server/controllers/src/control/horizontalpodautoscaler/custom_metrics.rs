@@ -240,7 +240,7 @@ fn calculate_for_pods(
     calculate_replicas(context, used, &groups, &UsageTarget::Average(target_value))
 }
 
-/// Evaluates an `Object` or `External` metric against its target, which is either a total value or an average per
+/// Evaluates an `Object` or `External` metric against its target value, which is either a total or an average per
 /// replica.
 fn calculate_for_value(
     context: &MetricContext<'_>,

@@ -1,5 +1,5 @@
-//! Exponential backoff for a Job's failed pods. The delay before a replacement starts at 10 seconds and doubles with
-//! each failure.
+//! Exponential backoff for a Job's failed pods. The delay before a failed pod is replaced is 10 seconds at first, and
+//! doubles with each failure.
 
 use std::sync::Arc;
 
@@ -11,8 +11,9 @@ use crate::pod::{finished_at, phase_of};
 const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(600);
 
-/// Pod annotation with the number of earlier failures of the pod's index that count against `backoffLimitPerIndex`.
-/// `IGNORED_FAILURE_COUNT_ANNOTATION` counts the failures that the pod failure policy ignored.
+/// Pod annotation that records how many earlier failures of the pod's completion index count against
+/// `backoffLimitPerIndex`. Failures that the pod failure policy ignored are recorded separately, in
+/// `IGNORED_FAILURE_COUNT_ANNOTATION`.
 pub(super) const FAILURE_COUNT_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
 pub(super) const IGNORED_FAILURE_COUNT_ANNOTATION: &str =
     "batch.kubernetes.io/job-index-ignored-failure-count";
@@ -32,7 +33,7 @@ pub(super) fn ignored(pod: &Pod) -> i32 {
     number(pod, IGNORED_FAILURE_COUNT_ANNOTATION)
 }
 
-/// Returns a sort key that orders the failed pods of an index, with the latest one greatest.
+/// Returns a sort key for the failed pods of one completion index. The most recently failed pod has the greatest key.
 pub(super) fn order(pod: &Pod) -> (i32, Option<Timestamp>) {
     (failures(pod) + ignored(pod), finished_at(pod))
 }

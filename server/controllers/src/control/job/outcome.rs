@@ -16,7 +16,8 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    /// Returns the interim condition, set while pods are still terminating, and the terminal condition.
+    /// Returns two condition types: the interim condition, which is set while pods are still terminating, and the
+    /// terminal condition.
     pub fn conditions(&self) -> (&'static str, &'static str) {
         if self.succeeded {
             ("SuccessCriteriaMet", "Complete")
@@ -26,7 +27,7 @@ impl Outcome {
     }
 }
 
-/// All reasons for a Job to finish. Once one is recorded in the status, it does not change.
+/// All reasons for a Job to finish. Once a reason is recorded in the Job's status, it does not change.
 const REASONS: [&str; 7] = [
     "CompletionsReached",
     "SuccessPolicy",

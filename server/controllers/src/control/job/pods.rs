@@ -105,8 +105,8 @@ fn desired_active(spec: &JobSpec, tally: &Tally<'_>) -> usize {
     usize::try_from(desired).unwrap_or(0)
 }
 
-/// Returns the pods to delete: all pods with a duplicate or invalid index, plus further pods until there are at least
-/// `min_count`.
+/// Returns the pods to delete: all pods with a duplicate or invalid completion index, plus further pods until the
+/// result contains at least `min_count` pods.
 fn excess_pods<'v>(
     view: &View,
     parent: &Parent<'_>,

@@ -11,7 +11,8 @@ use super::policy::{self, Action};
 use super::{backoff, is_condition_true, is_tracked};
 use crate::pod::{is_active, is_finished, is_ready, is_terminating, phase_of};
 
-/// Maximum number of UIDs in `uncountedTerminatedPods`, about 20 KB. Further pods are added once these are counted.
+/// Maximum number of UIDs in `uncountedTerminatedPods`, about 20 KB in total. Further terminated pods are added to the
+/// list after the listed pods have been counted.
 const MAX_UNCOUNTED_PODS: usize = 500;
 
 pub(super) const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
@@ -22,11 +23,11 @@ pub(super) struct Tally<'v> {
     pub terminating: Vec<&'v Arc<Pod>>,
     /// All pods of the Job.
     pub pods: Vec<&'v Arc<Pod>>,
-    /// Terminated pods that the new status accounts for, so their finalizers can be removed.
+    /// Terminated pods that are recorded in the new status, and whose tracking finalizers can therefore be removed.
     pub counted: Vec<&'v Arc<Pod>>,
     pub succeeded_indexes: Indexes,
     pub failed_indexes: Option<Indexes>,
-    /// The most recently failed pod of each index that is waiting for a retry.
+    /// For each completion index that is waiting for a retry, the most recently failed pod.
     pub last_failures: BTreeMap<i64, &'v Arc<Pod>>,
     /// The failure message, if the pod failure policy fails the whole Job.
     pub fatal: Option<String>,
@@ -122,7 +123,8 @@ impl<'v> Tally<'v> {
         tally
     }
 
-    /// Moves uncounted UIDs into the counters once their pod has been deleted or has lost its finalizer.
+    /// Removes each UID from `uncountedTerminatedPods` and increments the matching counter, once the pod has been
+    /// deleted or has lost its tracking finalizer.
     fn flush_uncounted(&mut self, tracked: &[&Arc<Pod>]) {
         let open: BTreeSet<String> = tracked.iter().map(|pod| uid(pod)).collect();
         for (uids, count) in [
@@ -154,7 +156,8 @@ impl<'v> Tally<'v> {
         }
         let (action, message) = policy::evaluate(spec, pod);
         self.fatal = self.fatal.take().or(message);
-        // Keep the last failed pod of an index, because its replacement inherits the failure count from it.
+        // Keep the last failed pod of a completion index, because the replacement pod inherits the failure count from
+        // that pod.
         let waits = index.and_then(|index| self.last_failures.get(&index));
         if !is_finishing && waits.is_some_and(|last| uid(last) == uid(pod)) {
             return;

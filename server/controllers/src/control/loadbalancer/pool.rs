@@ -1,8 +1,9 @@
 //! Allocates a `LoadBalancer` Service's IP from the address pools.
 //!
-//! Services that are pending at the same time each pick a different IP, so they need not wait for each other. If a
-//! stale view still makes two Services pick the same IP, the API server accepts only one of them: each IP is a separate
-//! key in the store, written in the same transaction as the Service status that lists it.
+//! Services that are pending at the same time each pick a different IP, so they need not wait for each other. A stale
+//! view can still make two Services pick the same IP, but the API server then accepts only one of the two status
+//! updates. It stores each allocated IP under a separate key, which is written in the same transaction as the Service
+//! status that lists the IP.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -47,8 +48,8 @@ fn accepts_any_address(service: &Service) -> bool {
     metallb::requested_addresses(service).is_ok_and(|requested| requested.is_empty())
 }
 
-/// Returns true if the Service gets its IP from a pool. A Service that is already exposed on the node IPs stays there
-/// unless it requests a pool or an IP, so creating a pool never changes an existing Service's IPs.
+/// Returns true if the Service gets its IP from a pool. A Service that is already exposed on the node IPs keeps using
+/// them unless it requests a pool or a specific IP. Creating a pool therefore never changes an existing Service's IPs.
 pub(super) fn uses_pool(view: &View, service: &Service) -> bool {
     // Pools provide only IPv4 addresses.
     let has_ipv4 = backend::ip_families(service).contains(&"IPv4");

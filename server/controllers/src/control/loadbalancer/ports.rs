@@ -1,5 +1,6 @@
 //! Port conflicts between `LoadBalancer` Services. All Services without a pool IP share the node IPs, so each port can
-//! route to only one of them. The Service that already has ingress IPs wins, and otherwise the oldest.
+//! route to only one of those Services. In a conflict, the Service that already has ingress IPs gets the port. If that
+//! does not decide the conflict, the oldest Service gets the port.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +39,7 @@ pub(super) fn claim(view: &View, service: &Service) -> Option<PortClaim> {
                 (port.port, protocol.to_owned())
             })
             .collect(),
-        // An IP left over from a deleted pool does not count as being exposed on the node IPs.
+        // A Service whose ingress IP is left over from a deleted pool does not count as exposed on the node IPs.
         has_addresses: !ingress_ips(service).is_empty()
             && metallb::allocated_ips_typed(service).is_empty(),
     })

@@ -9,8 +9,8 @@ use trireme_model::kinds::Kind;
 
 use crate::control::truncate_to_seconds;
 
-/// Minimum interval between condition updates, however fast the content changes. Most namespaces are deleted before the
-/// first update.
+/// Minimum interval between condition updates, regardless of how often the namespace's content changes. Most namespaces
+/// are deleted before the first update is due.
 const UPDATE_INTERVAL: SignedDuration = SignedDuration::from_secs(5);
 
 /// The resources and finalizers that remain in a namespace.

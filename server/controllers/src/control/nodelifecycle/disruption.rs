@@ -1,5 +1,6 @@
-//! Zone disruption detection and eviction rate limiting. They prevent evicting pods from healthy nodes when the control
-//! plane itself is partitioned. The rules and thresholds are those of the Kubernetes node lifecycle controller.
+//! Zone disruption detection and eviction rate limiting. Both mechanisms protect the pods on healthy nodes from
+//! eviction when the control plane itself is partitioned from those nodes. The rules and thresholds are those of the
+//! Kubernetes node lifecycle controller.
 
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Node;
@@ -11,18 +12,19 @@ use crate::view::View;
 /// of all heartbeats is detected before the first node times out.
 const RECENT_HEARTBEAT: SignedDuration =
     SignedDuration::from_secs(NODE_MONITOR_GRACE_PERIOD.as_secs() / 2);
-/// A zone is partially disrupted if more than this many nodes, and at least `UNHEALTHY_PERCENT` of its nodes, are
-/// unhealthy.
+/// A zone is partially disrupted if more than this many of its nodes are unhealthy, and those nodes make up at least
+/// `UNHEALTHY_PERCENT` percent of the zone.
 const MAX_UNHEALTHY_NODES: usize = 2;
 const UNHEALTHY_PERCENT: usize = 55;
 /// Evictions stop in a disrupted zone of up to this many nodes. In a larger zone, they continue at a reduced rate.
 const SMALL_ZONE_NODES: usize = 50;
-/// Interval between node evictions in a zone, so that nodes that recover in time keep their pods.
+/// Interval between starting pod evictions on successive nodes of a zone. Spacing out the evictions lets nodes that
+/// recover before their turn keep their pods.
 const EVICTION_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
 /// Interval between node evictions in a large zone that is partially disrupted.
 const SECONDARY_EVICTION_INTERVAL: SignedDuration = SignedDuration::from_secs(100);
-/// A node far back in the eviction queue is rechecked after at most this many intervals, because nodes ahead of it may
-/// have recovered.
+/// A node far back in the eviction queue is rechecked after at most this many eviction intervals, because nodes ahead
+/// of it in the queue may have recovered.
 const MAX_QUEUE_INTERVALS: i32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +33,7 @@ pub(super) struct Disruption {
     pub full_disruption: bool,
     /// True if most nodes of a small zone are unhealthy.
     zone_disrupted: bool,
-    /// Time until the rate limit may allow this node's eviction, or zero if it already does.
+    /// Time until the rate limit may allow evicting this node's pods, or zero if the eviction is already allowed.
     pub eviction_delay: SignedDuration,
 }
 

@@ -1,5 +1,6 @@
-//! Ranks pods for deletion on scale-down, in the order that Kubernetes documents: the least useful pods first, then the
-//! youngest. Ages are compared on a logarithmic scale, so that pods of similar age are chosen evenly.
+//! Ranks pods for deletion on scale-down, in the order that Kubernetes documents: the least useful pods first
+//! (unscheduled, pending or unready), then the youngest. Ages are compared on a logarithmic scale, so that pods of
+//! similar age tie and are equally likely to be chosen.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;

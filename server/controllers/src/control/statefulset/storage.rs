@@ -1,5 +1,5 @@
-//! The PVCs of a StatefulSet's pods. They are created before the pod, reused by its replacement, and deleted according
-//! to the retention policy.
+//! The PVCs of a StatefulSet's pods. A pod's PVCs are created before the pod, are reused by any replacement pod, and
+//! are deleted according to the retention policy.
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
@@ -37,9 +37,9 @@ fn generates_claim(set: &StatefulSet, claim: &str) -> bool {
     spec.is_some_and(|spec| templates(spec).any(|it| index_after(it).is_some()))
 }
 
-/// Returns the StatefulSets to reconcile when a PVC is deleted or recreated, which may unblock a pod, or when its owner
-/// references change. A former leader's delayed write could set the wrong owner, and the garbage collector would then
-/// delete the PVC with that owner.
+/// Returns the StatefulSets to reconcile after a PVC changed. Two changes matter. Deleting or recreating the PVC may
+/// unblock a pod. A change of owner references must be checked, because a former leader's delayed write could set the
+/// wrong owner, and the garbage collector would then delete the PVC together with that owner.
 pub(super) fn sets_for_claim(
     view: &View,
     before: Option<&Object>,
@@ -90,7 +90,8 @@ pub(super) fn create_missing_claims(
     index: i32,
 ) -> Vec<Intent> {
     let mut writes = Vec::new();
-    // Set the owner at creation. If the StatefulSet has already been deleted, nothing else would clean up the PVC.
+    // Set the owner reference when the PVC is created. If the StatefulSet has already been deleted, only this reference
+    // gets the PVC cleaned up.
     let (delete_with_set, _) = deletion_policy(spec);
     let owners = delete_with_set.then(|| vec![owner(parent.kind, parent.metadata)]);
     for template in spec.volume_claim_templates.iter().flatten() {
@@ -154,8 +155,8 @@ fn owner(kind: &kinds::Kind, of: &ObjectMeta) -> OwnerReference {
     }
 }
 
-/// Returns the intents that set the owner of a pod's PVCs according to the retention policy: the StatefulSet, or the
-/// pod if it is being scaled away.
+/// Returns the intents that set the owner of a pod's PVCs according to the retention policy. The owner is the
+/// StatefulSet, or the pod if a scale-down is removing that pod.
 pub(super) fn update_claim_owners(
     view: &View,
     parent: &Parent<'_>,

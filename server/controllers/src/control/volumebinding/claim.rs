@@ -20,7 +20,7 @@ use crate::storage::{
 };
 use crate::view::View;
 
-/// Annotation on an expanded PV with the size that its file system still has.
+/// Annotation on an expanded PV that records the size of its file system, which has not been resized yet.
 const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 pub(super) fn reconcile(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
@@ -210,8 +210,8 @@ fn status(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut P
     status.phase = Some("Bound".to_owned());
     let spec = volume.spec.as_ref();
     status.access_modes = spec.and_then(|spec| spec.access_modes.clone());
-    // After a CSI volume is expanded, the node reports the new capacity once it has resized the file system. Copy it
-    // here only on first binding or for local-path volumes.
+    // Copy the PV's capacity to the PVC only on first binding or for local-path volumes. After a CSI volume is
+    // expanded, the node reports the new capacity instead, once it has resized the file system.
     if !was_bound || annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH) {
         status.capacity = capacity(volume).cloned();
         let before = annotation(&volume.metadata, PRE_RESIZE_CAPACITY);

@@ -1,5 +1,5 @@
 //! Dynamic provisioning. This controller provisions local-path volumes, which are directories on a node, and delegates
-//! all others to external provisioners.
+//! all other volumes to external provisioners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ fn report_failure(claim: &PersistentVolumeClaim, class: &str, cause: &str, plan:
     record_event(warning(claim, "ProvisioningFailed", message), plan);
 }
 
-/// Emits a warning if local-path provisioning can never satisfy the PVC, so that the user learns of it before a pod
-/// waits for the PVC.
+/// Emits a warning if local-path provisioning can never satisfy the PVC, so that the user learns of the problem before
+/// a pod waits for the PVC.
 pub(super) fn warn_if_unsupported(
     claim: &PersistentVolumeClaim,
     class: Option<&Arc<StorageClass>>,
@@ -70,7 +70,7 @@ pub(super) fn provision(
     let node = view.node(selected);
     let directory = node.and_then(|node| annotation(&node.metadata, DIRECTORY));
     let Some((node, directory)) = node.zip(directory) else {
-        // Clear the selected node so that the scheduler picks another.
+        // Clear the selected node annotation so that the scheduler picks another node.
         let without = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
         let cause = format!("node {selected} does not exist or has no local-path directory");
         return plan.push(Intent::new(NAME, cause, patch(claim, without)));
@@ -103,7 +103,7 @@ pub(super) fn provision(
     );
 }
 
-/// Builds the local-path PV for a PVC. Its name derives from the PVC's UID, so it cannot be created twice.
+/// Builds the local-path PV for a PVC. The PV's name is derived from the PVC's UID, so the PV cannot be created twice.
 fn local_path_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,

@@ -1,4 +1,4 @@
-//! The PV side of volume binding: maintains the PV's phase, and reclaims it after its PVC is deleted.
+//! The PV side of volume binding: maintains the PV's phase, and reclaims the PV after its PVC is deleted.
 
 use std::sync::Arc;
 
@@ -25,7 +25,8 @@ pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut 
         .filter(|claim| claim.metadata.uid.as_deref() == Some(uid));
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let Some(claim) = claim else {
-        // The view may not contain the PVC yet, and reclaiming is irreversible, so make its absence a precondition.
+        // The PVC may exist even though the view does not contain it yet. Reclaiming is irreversible, so make the PVC's
+        // absence a precondition.
         let absent = Absent {
             kind: kinds::PERSISTENT_VOLUME_CLAIM.clone(),
             namespace: key.namespace,
@@ -36,7 +37,7 @@ pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut 
         return finalize_if_node_deleted(view, volume, plan);
     };
     match volume_name(claim) {
-        // The PVC side completes the binding next.
+        // The PVC does not reference this PV yet. The PVC's own reconciliation completes the binding.
         "" => {}
         bound_name if bound_name == name => set_phase(view, volume, "Bound", None, plan),
         _ => unbind(view, volume, plan),
@@ -142,7 +143,8 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     }
 }
 
-/// Handles a PV whose PVC is bound to another PV: unbinds it, or deletes it if it was provisioned for that PVC.
+/// Handles a PV that is reserved for a PVC that is bound to another PV. Unbinds this PV, or deletes it if it was
+/// dynamically provisioned for that PVC.
 fn unbind(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     let metadata = &volume.metadata;
     if annotation(metadata, PROVISIONED_BY).is_some() && reclaim_policy(volume) == "Delete" {

@@ -43,7 +43,8 @@ pub(in crate::scheduler) fn allocate(
     node: usize,
 ) -> Option<Vec<Intent>> {
     let mut claims = Claims::of(cluster, pod)?;
-    // This search has already succeeded once. Reset the budget so that repeating it cannot fail.
+    // The device search for this pod and node has already succeeded during filtering. Reset the budget so that the
+    // repeated search cannot run out of steps.
     claims.budget = SearchBudget::within(Rc::default());
     let (view, state) = (cluster.view, &cluster.nodes[node]);
     let Ok((pod_requests, picks)) = claims.allocate_on(state) else {
@@ -124,8 +125,8 @@ pub(in crate::scheduler) fn allocate(
     waits.then_some(intents)
 }
 
-/// Returns the next write that moves the stored claim towards `planned`. `before` is the claim as earlier pods in the
-/// plan left it.
+/// Returns the next write that moves the stored claim towards `planned`. `before` is the claim with the changes that
+/// this plan made for earlier pods.
 fn next_write(
     view: &View,
     before: &ResourceClaim,
@@ -171,8 +172,8 @@ fn next_write(
     })
 }
 
-/// Releases the claims reserved for an unschedulable pod, so that other pods can use the devices and this pod may fit
-/// with different ones.
+/// Releases the claims reserved for an unschedulable pod, so that other pods can use the devices and this pod can be
+/// tried with different devices.
 pub(in crate::scheduler) fn release_claims(view: &View, pod: &Pod) -> Vec<Intent> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let claims = view
@@ -190,8 +191,8 @@ pub(in crate::scheduler) fn release_claims(view: &View, pod: &Pod) -> Vec<Intent
         .collect()
 }
 
-/// Keeps only the last status write to each claim, because only one can succeed. The last write includes the
-/// reservations of the earlier ones.
+/// Keeps only the last status write to each claim. All writes to a claim have the same resource version precondition,
+/// so only one of them could succeed. The last write includes the reservations of the earlier writes.
 pub(in crate::scheduler) fn keep_last_writes(intents: &mut Vec<Intent>) {
     let mut seen = BTreeSet::new();
     for index in (0..intents.len()).rev() {

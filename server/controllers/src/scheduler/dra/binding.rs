@@ -1,5 +1,5 @@
-//! Device binding conditions (KEP-5007): devices that their driver must prepare, for example by attaching them, before
-//! the pod is bound.
+//! Device binding conditions (KEP-5007). They apply to devices that the driver must prepare, for example by attaching
+//! them to the node, before the pod is bound.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;

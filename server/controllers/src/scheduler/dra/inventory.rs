@@ -1,6 +1,7 @@
 //! DRA device inventory: all allocatable devices, indexed by number, and their remaining capacity.
 //!
-//! A pool's shared counters and a shareable device's capacities are both modelled as accounts that allocations consume.
+//! Each shared counter of a pool and each capacity of a shareable device is modelled as an account: a remaining amount
+//! from which allocations subtract what they consume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -119,7 +120,8 @@ pub(super) struct Inventory {
     by_node: BTreeMap<String, Vec<usize>>,
     /// Devices that are not local to a single node.
     pub remote: Vec<usize>,
-    /// Slices of incomplete or invalid pools, from which nothing is allocated, each with the error.
+    /// The ResourceSlices of incomplete or invalid pools, each with its pool's error. No device is allocated from these
+    /// slices.
     invalid_slices: Vec<(Arc<Slice>, String)>,
 }
 
@@ -194,8 +196,8 @@ impl Inventory {
         all
     }
 
-    /// Returns the error of an incomplete or invalid pool that the node can access, whose devices are therefore
-    /// unknown.
+    /// If the node can access an incomplete or invalid pool, returns that pool's error. The full set of devices
+    /// available to such a node is unknown.
     pub fn pool_error_on(&self, node: &Node) -> Option<&str> {
         let found = self
             .invalid_slices

@@ -26,7 +26,7 @@ pub(super) type Selectors = RefCell<BTreeMap<String, Rc<Compiled>>>;
 
 pub(super) struct Compiled {
     selector: Result<Selector, SelectorError>,
-    /// Cached result for each device. Its size is bounded by the plan's [`SearchBudget`].
+    /// The cached selector result for each device. The size of this cache is bounded by the plan's [`SearchBudget`].
     results: RefCell<BTreeMap<usize, bool>>,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Request {
 pub(super) struct Alternative {
     /// The name in allocation results: `request` or `request/subrequest`.
     pub name: String,
-    /// Description for messages, including the pod's name for the claim.
+    /// A description of the request for messages. It includes the name under which the pod spec lists the claim.
     pub title: String,
     pub spec: ExactDeviceRequest,
     pub class: Arc<DeviceClass>,
@@ -71,8 +71,8 @@ fn exact(alternative: DeviceSubRequest) -> ExactDeviceRequest {
     }
 }
 
-/// Resolves the requests of a claim. `number` is its index among the pod's claims, and `pod_claim_name` is its name in
-/// the pod spec.
+/// Resolves the requests of a claim. `number` is the claim's index among the pod's claims, and `pod_claim_name` is the
+/// claim's name in the pod spec.
 pub(super) fn requests(
     view: &View,
     cache: &Selectors,
@@ -213,8 +213,8 @@ impl Alternative {
         taints.all(|taint| toleration_expiry(taint, tolerations).is_none_or(|from| from > self.now))
     }
 
-    /// Returns the amount that the request would consume from each capacity of a shareable device, or `None` if its
-    /// request policy does not allow that.
+    /// Returns the amount that the request would consume from each capacity of a shareable device, or `None` if a
+    /// capacity's `requestPolicy` does not allow the requested amount.
     pub fn share(&self, entry: &DeviceEntry) -> Option<Vec<Consumption>> {
         let capacities = entry.capacities().filter(|_| entry.is_shared());
         let consumption = capacities.map(|(account, (name, capacity))| {
@@ -230,7 +230,8 @@ impl Alternative {
     }
 }
 
-/// Returns true if two capacity names are equal. The driver's own domain is optional.
+/// Returns true if two capacity names are equal. A name without a domain prefix is treated as being in the driver's
+/// domain.
 fn same_capacity_name(entry: &DeviceEntry, one: &str, other: &str) -> bool {
     let driver = entry.slice.spec.driver.as_str();
     one.split_once('/').unwrap_or((driver, one)) == other.split_once('/').unwrap_or((driver, other))

@@ -12,7 +12,8 @@ use super::AllocationFailure;
 use super::inventory::{AllocationState, Availability, Consumption, Inventory};
 use super::request::{Alternative, Request};
 
-/// Maximum search steps per node: several times what it takes to try every choice of 8 out of 16 devices.
+/// Maximum number of search steps per node. This is several times the number of steps needed to try every combination
+/// of 8 out of 16 devices.
 const MAX_STEPS_PER_NODE: u64 = 500_000;
 /// Maximum search steps per pod: enough to evaluate a selector against 20 devices on each of 5,000 nodes.
 const MAX_STEPS_PER_POD: u64 = 2_000_000;

@@ -99,7 +99,7 @@ impl<'a> AnyRoute<'a> {
             .collect()
     }
 
-    /// Returns the reason why no listener of the parent Gateway accepts the route, if none does.
+    /// If no listener of the parent Gateway accepts the route, returns the reason.
     pub fn rejection(
         self,
         view: &View,

@@ -1,6 +1,6 @@
 //! Automated deployment of a Gateway's dedicated proxies: a ServiceAccount, a Deployment and a Service in the Gateway's
-//! namespace, which are garbage-collected with the Gateway. They are updated only when the Gateway changes, so that
-//! users can scale and tune them.
+//! namespace. These objects are garbage-collected with the Gateway. They are updated only when the Gateway changes, so
+//! that users can scale and tune the objects without their edits being reverted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +18,8 @@ const MANAGED_KINDS: [&Kind; 3] = [kinds::SERVICE_ACCOUNT, kinds::DEPLOYMENT, ki
 const MAX_NAME_LEN: usize = 63;
 /// Istio's Gateway annotation that sets the type of the generated Service.
 const SERVICE_TYPE: &str = "networking.istio.io/service-type";
-/// Annotation on generated objects that records the labels and annotations propagated from the Gateway, so that they
-/// can be removed later.
+/// The annotation that records, on each generated object, which labels and annotations were copied from the Gateway.
+/// The record allows them to be removed from the object when they are removed from the Gateway.
 const PROPAGATED_ANNOTATION: &str = "gateway.trireme.io/given";
 
 fn digest(text: &str) -> String {
@@ -143,7 +143,8 @@ fn desired_object(gateway: &ManagedGateway<'_>, kind: &Kind, ports: &BTreeSet<u3
     part
 }
 
-/// Returns the existing object with the values previously propagated from the Gateway replaced by the current ones.
+/// Returns an updated copy of the existing object, in which the values previously copied from the Gateway are replaced
+/// by the Gateway's current values.
 fn updated_object(existing: &Value, desired: &Value) -> Value {
     let propagated = existing["metadata"]["annotations"][PROPAGATED_ANNOTATION]
         .as_str()
@@ -206,7 +207,8 @@ pub fn actions(view: &View, gateway: &ManagedGateway<'_>) -> Vec<Action> {
     each.collect()
 }
 
-/// Returns deletions for objects that were generated for a Gateway that still exists but uses other proxies.
+/// Returns delete actions for generated objects that are no longer needed, because their Gateway still exists but is
+/// now served by other proxies.
 pub fn unused_object_deletions(view: &View) -> impl Iterator<Item = Action> {
     view.api
         .objects

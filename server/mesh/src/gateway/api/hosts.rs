@@ -1,5 +1,5 @@
-//! Builds the virtual hosts and SNI filter chains of Gateway API listeners. Each hostname belongs to the most specific
-//! listener, and within it the most specific route takes precedence.
+//! Builds the virtual hosts and SNI filter chains of Gateway API listeners. Each hostname belongs to the listener that
+//! matches it most specifically. Within that listener, the most specific route takes precedence.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,8 +66,8 @@ pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     found.map(|it| it.host).collect()
 }
 
-/// For servers that share a route configuration, returns each hostname's routes in precedence order and the namespaces
-/// that they come from.
+/// Takes servers that share a route configuration. For each of their hostnames, returns the routes in precedence order,
+/// and the namespaces that define those routes.
 pub fn hosts(
     view: &View,
     scope: &Scope,
@@ -95,8 +95,8 @@ pub fn hosts(
         for other in
             hostnames_on_port(gateway, listener).filter(|it| tls && *it != hostname(listener))
         {
-            // The client reused a connection that it opened for another hostname. Status 421 (Misdirected Request)
-            // makes it open a new connection.
+            // A request that matches this virtual host comes from a client that reused a connection opened for another
+            // hostname. Status 421 (Misdirected Request) makes the client open a new connection.
             let misdirected = pb::Route {
                 r#match: Some(match_any()),
                 ..respond_with(421)

@@ -17,7 +17,8 @@ use crate::route::{Context, route_match, translate};
 use pb::redirect_action::PathRewriteSpecifier;
 use pb::route::Action;
 
-/// Match precedence, where greater wins: path match type, path length, method, header count and query parameter count.
+/// The precedence of a route match; a greater rank wins. The elements, in order of significance, are the path match
+/// type, path length, method, header count and query parameter count.
 pub type Rank = [usize; 5];
 
 const EXPRESSION: &str = "RegularExpression";
@@ -207,8 +208,8 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
             authority: it.hostname.clone(),
             ..Default::default()
         }),
-        // A timed-out request is not retried, so the backend timeout also bounds the whole request. It is never longer
-        // than the request timeout, so prefer it.
+        // A timed-out request is not retried, so the `backendRequest` timeout also bounds the whole request. That
+        // timeout is never longer than the `request` timeout, so use it if it is set.
         timeout: rule
             .timeouts
             .backend_request

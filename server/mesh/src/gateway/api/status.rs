@@ -123,7 +123,8 @@ impl<S: Default> Writer<'_, S> {
         self.object.status.as_ref().unwrap_or(&Value::Null)
     }
 
-    /// Returns this controller's conditions, followed by the conditions in `holder` that other controllers wrote.
+    /// Returns this controller's conditions, followed by any conditions that other controllers wrote to the existing
+    /// status `holder`.
     fn conditions(&self, holder: Option<&Value>, managed: Vec<Condition>) -> Vec<Value> {
         let before = holder.map_or(&[][..], |it| list(&it["conditions"]));
         let written = managed.iter().map(|(name, is_true, (reason, message))| {
@@ -190,8 +191,8 @@ fn class_status(object: &GatewayClass, now: Timestamp) -> Option<Intent> {
 fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> Option<Intent> {
     let object = gateway.object;
     let writer = Writer { object, now };
-    // The listeners that the proxies actually receive, after conflicts with everything else that they serve are
-    // resolved.
+    // The listeners that the Gateway's proxies actually receive, after resolving conflicts with the other Gateways and
+    // Ingresses that the same proxies serve.
     let served = gateway.selector(view).map(|labels| {
         let all = servers(view, &Workload::router(&gateway.service.namespace, labels));
         all.into_values()
@@ -398,8 +399,8 @@ fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Inte
         let existing = before.iter().find(|it| is_managed(it) && it["parentRef"] == parent);
         Some(json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": writer.conditions(existing, conditions)}))
     });
-    // Keep other controllers' entries in place. If two controllers each moved their own entries first, they would
-    // update the status forever.
+    // Preserve the position of other controllers' entries in `status.parents`. If two controllers each moved their own
+    // entries to the front, they would rewrite the status forever.
     let merged = before.iter().filter_map(|it| {
         if is_managed(it) {
             managed.next()

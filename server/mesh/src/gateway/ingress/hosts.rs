@@ -1,6 +1,6 @@
-//! Builds the routes for each Ingress host: the paths from all Ingresses with that host, longest first, followed by the
-//! default backend of the oldest such Ingress that has one. Hosts without a rule use the default backend of any
-//! Ingress.
+//! Builds the routes for each Ingress host. The routes start with the paths from all Ingresses that have the host,
+//! longest path first. They end with a default backend, taken from the oldest of those Ingresses that defines a default
+//! backend. Hosts without a rule use the default backend of any Ingress.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,11 +23,11 @@ use pb::route_match::PathSpecifier;
 
 /// The routes of one host.
 pub struct Host {
-    /// Routes for names that are more than one label below a wildcard host, which an Ingress wildcard does not match.
-    /// They are evaluated first.
+    /// Routes for names that are more than one label below a wildcard host, such as `a.b.example.com` for
+    /// `*.example.com`. An Ingress wildcard must not match such names, so these routes are evaluated first.
     pub deep_subdomain_routes: Vec<pb::Route>,
     pub routes: Vec<pb::Route>,
-    /// The number of routes up to and including the last one that blocks a path with 403.
+    /// The length of the prefix of `routes` that ends with the last blocking (403) route.
     pub blocking_len: usize,
     /// The namespaces whose backends receive requests for this host.
     pub namespaces: BTreeSet<String>,
@@ -79,12 +79,13 @@ impl<'a> PathRule<'a> {
     }
 }
 
-/// Returns the part of a path before the first character that some Ingress controller treats as a pattern.
+/// Returns the part of a path before the first character that an Ingress controller might interpret as pattern syntax.
 fn literal_prefix(path: &str) -> &str {
     let path = path.trim_start_matches('^');
     let end = path.find(['*', '?', '+', '(', '[', '{', '|', '\\', '$', '#']);
     match end {
-        // A quantifier applies to the character before it, and an alternative can begin anywhere.
+        // An alternation (`|`) outside parentheses can match any path, so the prefix is empty. A quantifier applies to
+        // the character before it, so that character is not part of the prefix either.
         Some(_) if path.matches('|').count() > path.matches('(').count() => "",
         Some(end) if path[end..].starts_with(['*', '?', '+', '{']) => path[..end]
             .char_indices()
@@ -96,9 +97,9 @@ fn literal_prefix(path: &str) -> &str {
 }
 
 impl<'a> PathRule<'a> {
-    /// Returns the path rules that block a rule's path. They match at least everything that the Ingress's original
-    /// controller would have protected: variants with repeated slashes, path parameters or different case, and for a
-    /// pattern, its whole literal prefix.
+    /// Returns the path rules that block a rule's path with 403. The rules match at least every request that the
+    /// Ingress's original controller would have protected, including variants of the path with repeated slashes, path
+    /// parameters or different case. If the path is a pattern, everything under its literal prefix is blocked.
     fn blocking(
         ingress: &'a Ingress<'a>,
         rule: &'a networking::HTTPIngressPath,
@@ -134,8 +135,8 @@ impl<'a> PathRule<'a> {
         paths.map(path_rule).collect()
     }
 
-    /// Returns true if this blocking rule must precede the served rule `open`, which would otherwise serve some of the
-    /// blocked paths.
+    /// Returns true if this blocking rule must be placed before the non-blocking rule `open`, because `open` would
+    /// otherwise serve some of the blocked paths.
     fn must_precede(&self, open: &PathRule<'_>) -> bool {
         let length = match &open.path {
             Path::Expression(expression) => {
@@ -145,7 +146,8 @@ impl<'a> PathRule<'a> {
             }
             Path::Exact(path) | Path::Prefix(path) => path.trim_end_matches('/').len(),
         };
-        // A served Ingress with the same path as an orphaned one is treated as its replacement.
+        // An Ingress is orphaned if its IngressClass belonged to another controller and was deleted. A served Ingress
+        // with the same path is treated as the replacement of the orphaned Ingress, so it is not blocked.
         length < self.length || (length == self.length && !self.ingress.is_orphaned())
     }
 }
@@ -231,8 +233,9 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
     let (others, namespaces) = others.unwrap_or_default();
     for (host, built) in &mut routed {
         if let Some(parent) = host.strip_prefix("*.") {
-            // Deeper subdomains also belong to the wildcard's owner, so they get the routes for unmatched hosts only if
-            // all namespaces behind those routes may use the wildcard.
+            // An Ingress wildcard matches only one label, so deeper subdomains fall back to the routes for unmatched
+            // hosts. However, the wildcard's owner also owns those subdomains. Use the fallback routes only if every
+            // namespace that contributes to them is permitted to use the wildcard.
             let is_permitted = namespaces
                 .iter()
                 .all(|it| owners.permits(context.view, it, host, port));
@@ -305,8 +308,8 @@ fn destination<'a>(
     Some((service, port?))
 }
 
-/// Returns the routes for names that are at least two labels below `parent`. They get the routes for unmatched hosts,
-/// and then 404.
+/// Returns the routes for hostnames that are at least two labels below `parent`. Such requests are matched against
+/// `others`, the routes for unmatched hosts, and get 404 if no route matches.
 fn deep_subdomain_routes(parent: &str, others: &[pb::Route]) -> Vec<pb::Route> {
     let parent = parent.replace('.', "\\.");
     let deeper = StringMatch::Regex(format!("(?i).+\\.[^.]+\\.{parent}(:[0-9]+)?"));

@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 
 use crate::istio::gateway_api::GROUP;
 
-/// Sets the missing fields of every object at `path` from `defaults`. The path descends into every item of a list.
+/// Fills in the missing fields of every object at `path` with the values in `defaults`. Where the path crosses a list,
+/// it continues in every item of the list.
 fn set_defaults(value: &mut Value, path: &str, defaults: &Value) {
     match value {
         Value::Array(items) => items

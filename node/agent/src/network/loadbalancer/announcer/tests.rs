@@ -90,7 +90,7 @@ impl Node {
         }
     }
 
-    /// Stops the node silently, as in a power failure.
+    /// Stops the node without notifying its peers, as in a power failure.
     fn stop(self) {
         drop(self.assignments);
         self.thread.join().unwrap();
@@ -156,7 +156,7 @@ fn fails_over_within_a_second_and_fails_back() {
         predecessors,
         links: vec![link],
     };
-    // The standby starts alone. Then a node that outranks it is added.
+    // The future standby node starts as the only candidate. A node with a higher rank is added afterwards.
     let sole_assignment = assignment(0, Vec::new(), link_two);
     let mut standby = Node::start(&runtime, &lab.path("two"), two, sole_assignment);
     wait_for_owner(&client, mac_two);
@@ -188,7 +188,7 @@ fn yields_address_used_by_foreign_host() {
         return;
     }
     let one = Ipv4Addr::new(10, 99, 0, 2);
-    // The foreign host has the load balancer IP configured.
+    // A host outside the cluster has the load balancer IP configured on its interface.
     let lab = Topology::new(&[("one", one), ("stranger", BALANCER)]);
     let runtime = Runtime::new().unwrap();
     let (_, link) = lab.listen("one");

@@ -329,7 +329,7 @@ fn pods_are_set_elements_except_terminated_and_host_network() {
         more.chains[0].policies[0].allowed,
         few.chains[0].policies[0].allowed
     );
-    // Policies produce no rules on a node that has no pod of their namespace.
+    // A policy produces no rules on a node that runs no pod from the policy's namespace.
     cluster.pods.retain(|pod| pod["spec"]["nodeName"] == "n2");
     assert_eq!(rules(&cluster), Policies::default());
 }

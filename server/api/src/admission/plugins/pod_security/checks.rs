@@ -1,4 +1,5 @@
-//! The Pod Security Standards checks, with the versions that introduced them and the upstream messages.
+//! The checks of the Pod Security Standards. Each check records the Kubernetes version that introduced it, and reports
+//! the same message as Kubernetes.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +7,8 @@ use trireme_model::Value;
 
 use super::policy::{Level, Standard};
 
-/// The newest Kubernetes minor version of the standards that this release implements. `latest` resolves to it.
+/// The newest version of the Pod Security Standards that this release implements, as a Kubernetes minor version. The
+/// version `latest` resolves to this value.
 const LATEST_MINOR: u32 = 36;
 
 /// A pod or pod template.
@@ -137,7 +139,8 @@ fn containers(names: &[&str]) -> String {
     format!("{noun} {}", quoted(names))
 }
 
-/// Formats where a field is set, such as `pod and container "a"`. Returns `None` if it is set nowhere.
+/// Formats the places where a field is set, such as `pod and container "a"`. Returns `None` if the field is not set
+/// anywhere.
 fn setters(pod: bool, names: &[&str]) -> Option<String> {
     let mut all = Vec::new();
     if pod {
@@ -227,7 +230,8 @@ fn app_armor(subject: Subject<'_>, _: u32) -> Option<Violation> {
     )
 }
 
-/// Describes the containers that add capabilities outside `allowed`, and those capabilities.
+/// Returns a message that names the containers that add capabilities other than `allowed`, and lists those
+/// capabilities.
 fn added<'a>(subject: Subject<'a>, allowed: &[&str]) -> Option<String> {
     let mut found = BTreeSet::new();
     let names = subject.containers_where(|container| {
@@ -519,7 +523,7 @@ fn seccomp(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     )
 }
 
-/// Checks the seccomp annotations, which were used before v1.19 added the field.
+/// Checks the seccomp annotations. They were used until v1.19 added the `seccompProfile` field.
 fn seccomp_annotations(subject: Subject<'_>) -> Option<Violation> {
     const POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
     const CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";

@@ -1,5 +1,5 @@
-//! ClusterIP ranges: Services get IPs from the configured Service CIDRs and from ServiceCIDR objects, except IPs
-//! reserved by an IPAddress object.
+//! ClusterIP ranges. Services get IPs from the configured Service CIDRs and from ServiceCIDR objects. IPs that an
+//! IPAddress object reserves are not allocated.
 
 use std::net::IpAddr;
 
@@ -49,8 +49,8 @@ pub(super) fn available_ranges(context: &AdmissionContext) -> Result<Vec<Availab
     Ok(ranges)
 }
 
-/// Returns true if an IPAddress object reserves its IP. Those managed by the allocator only mirror Services, with a
-/// short delay, and reserve nothing.
+/// Returns true if an IPAddress object reserves its IP. The IPAddress objects that the allocator manages reserve
+/// nothing: they only reflect the IPs of existing Services, with a short delay.
 fn is_reservation(address: &Value) -> bool {
     meta::label(address, MANAGED_BY_LABEL) != Some(ALLOCATOR)
 }
@@ -67,7 +67,7 @@ pub(super) fn is_taken(context: &AdmissionContext, address: IpAddr) -> Result<bo
     Ok(object.as_ref().is_some_and(is_reservation))
 }
 
-/// Returns a free IP from the first range that has one.
+/// Returns a free IP from the first range that is not full.
 pub(super) fn pick(
     context: &AdmissionContext,
     ranges: &[IpRange],
@@ -93,8 +93,8 @@ pub(super) fn pick(
     Ok(None)
 }
 
-/// Adds commit preconditions, so that the write fails if an IPAddress concurrently reserves the IP or its ServiceCIDR
-/// is concurrently deleted.
+/// Adds commit preconditions for `address`. The write fails if an IPAddress object concurrently reserves the IP, or if
+/// the ServiceCIDR that contains the IP is concurrently deleted.
 pub(super) fn add_preconditions(review: &mut Review<'_>, address: IpAddr) -> Result<(), Status> {
     let (context, key) = (review.context(), object_key(address));
     let revision = match context.store.read(&key)? {
@@ -113,7 +113,7 @@ pub(super) fn add_preconditions(review: &mut Review<'_>, address: IpAddr) -> Res
 
 /// Rejects an IPAddress that would reserve an IP held by a Service.
 pub(super) fn admit_ip_address(review: &mut Review<'_>) -> Result<(), Status> {
-    // Validation reports malformed IPs.
+    // Skip a malformed IP, which the validation plugin reports.
     let Ok(address) = review.name().parse::<IpAddr>() else {
         return Ok(());
     };

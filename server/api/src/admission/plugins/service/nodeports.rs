@@ -118,8 +118,8 @@ fn pick_port(
     Ok(None)
 }
 
-/// Allocates `healthCheckNodePort`, on which a load balancer with `externalTrafficPolicy: Local` checks whether a node
-/// has local endpoints.
+/// Allocates `healthCheckNodePort`. For a Service with `externalTrafficPolicy: Local`, the load balancer probes this
+/// port to check whether a node has local endpoints.
 pub(super) fn health_check_node_port(
     context: &AdmissionContext,
     old_keys: &BTreeSet<String>,

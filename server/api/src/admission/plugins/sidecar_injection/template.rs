@@ -13,11 +13,12 @@ use crate::auth::authenticate::TOKEN_AUDIENCE;
 
 pub(crate) const CONTAINER: &str = "istio-proxy";
 pub(crate) const IMAGE: &str = "trireme.local/proxy";
-/// The proxy's UID, whose traffic is exempt from interception.
+/// The UID that the proxy runs as. Traffic from this UID is exempt from interception.
 pub(crate) const USER: i64 = 1337;
 pub(crate) const STATUS_PORT: u16 = 15021;
 const METRICS_PORT: u16 = 15090;
-/// The port on which Istio's agent serves both status and metrics. A string, because it is used in an annotation.
+/// The port on which Istio's agent serves both status and metrics. The value is a string because it is used in an
+/// annotation.
 pub(crate) const AGENT_PORT: &str = "15020";
 /// Mount path of the downward API files `labels` and `annotations`.
 pub(crate) const PODINFO_PATH: &str = "/etc/istio/pod";
@@ -25,10 +26,12 @@ pub(crate) const PODINFO_PATH: &str = "/etc/istio/pod";
 pub(crate) const TOKEN_PATH: &str = "/var/run/secrets/tokens";
 /// Mount path of `root-cert.pem`, the CA that signs the servers' certificates.
 pub(crate) const CA_PATH: &str = "/var/run/secrets/istio";
-/// Directory to which the proxy writes `cert-chain.pem` and `root-cert.pem` for inspection. `/etc/certs` in the image
-/// links to it. An emptyDir is avoided because it would block `kubectl drain`.
+/// The directory to which the proxy writes `cert-chain.pem` and `root-cert.pem` for inspection. In the proxy image,
+/// `/etc/certs` contains symlinks to these files. The files are not written to an emptyDir volume, because `kubectl
+/// drain` by default refuses to evict pods that have such a volume.
 const CERTIFICATES_PATH: &str = "/dev/shm";
-/// If the pod has a volume with this name, the proxy serves the SPIFFE Workload API on `socket` in it.
+/// If the pod has a volume with this name, the proxy serves the SPIFFE Workload API on a Unix socket named `socket` in
+/// that volume.
 pub(crate) const WORKLOAD_SOCKET: &str = "workload-socket";
 pub(crate) const WORKLOAD_SOCKET_PATH: &str = "/var/run/secrets/workload-spiffe-uds";
 /// Token lifetime: 12 hours, as in Istio. The node renews the token well before it expires.
@@ -83,7 +86,7 @@ pub(crate) fn container(proxy: &Proxy<'_>) -> Value {
     let mut container = json!({
         "name": CONTAINER,
         "image": proxy.image,
-        // The image is preloaded on the node.
+        // The proxy image is preloaded on the node, so it need not be pulled.
         "imagePullPolicy": "IfNotPresent",
         "args": args,
         "env": environment(proxy),
@@ -94,7 +97,8 @@ pub(crate) fn container(proxy: &Proxy<'_>) -> Value {
             "timeoutSeconds": 3,
             "failureThreshold": 4,
         },
-        // Ten minutes, as in Istio, so that a proxy waiting for the control plane is not restarted.
+        // The startup probe allows ten minutes, as in Istio, so that a proxy that is waiting for the control plane is
+        // not restarted.
         "startupProbe": {
             "httpGet": ready,
             "periodSeconds": 1,

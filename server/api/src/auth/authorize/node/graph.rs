@@ -1,7 +1,7 @@
-//! The Node authorizer's graph: the objects that each node's pods reference and the volumes that they mount.
+//! The Node authorizer's graph: the objects that each node's pods reference and the volumes that those pods mount.
 //!
-//! The graph watches the local replica and applies pending events on each query. Results are therefore as fresh as the
-//! replica, without listing or waiting.
+//! The graph watches the local replica of the store and applies pending events on each query. Results are therefore as
+//! fresh as the replica, and a query does not need to list objects or wait.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -83,8 +83,8 @@ impl Graph {
         state.as_ref().is_some_and(|(_, index)| predicate(index))
     }
 
-    /// Lists all pods and PersistentVolumes and starts a watch. Their key ranges are close enough for one watch to
-    /// cover both.
+    /// Lists all pods and PersistentVolumes and starts a watch. The key ranges of the two kinds are close enough for a
+    /// single watch to cover both.
     fn load(&self) -> Result<(Watch, Index), String> {
         let (start, _) = prefix_range(&kinds::PERSISTENT_VOLUME.prefix(None));
         let (_, end) = prefix_range(&kinds::POD.prefix(None));
@@ -107,7 +107,7 @@ impl Graph {
 impl Index {
     /// Applies all pending watch events. Returns false if the watch has ended and events may be lost.
     fn apply_pending(&mut self, watch: &mut Watch) -> bool {
-        // Pending events are ready immediately.
+        // A pending event is ready on the first poll, so there is no need to await the watch.
         while let Some(next) = watch.next().now_or_never() {
             let Some(Ok(batch)) = next else {
                 return false;
@@ -209,7 +209,8 @@ impl Index {
         volume.is_some_and(|volume| self.is_used(node, &volume.claim))
     }
 
-    /// Returns true if a volume mounted on the node references the Secret. The node passes it to the CSI driver.
+    /// Returns true if a volume mounted on the node references the Secret. The node needs such a Secret to pass to the
+    /// CSI driver.
     pub fn is_volume_secret(&self, node: &str, namespace: &str, name: &str) -> bool {
         self.volumes.values().any(|volume| {
             let mut secrets = volume.secrets.iter();

@@ -11,9 +11,9 @@ use crate::registry::verb::list::{ListRequest, Listing, parse_match};
 use crate::request::clock;
 use crate::request::respond::Shape;
 
-/// Size at which a page of a paginated list ends. Controllers list everything at startup, and building a page of large
-/// objects could stall the leader until it loses leadership. Even with a maximum-size object appended, a page fits in
-/// gRPC's default 4 MiB message limit.
+/// A page of a paginated list ends once it reaches this many bytes. Controllers list all objects at startup, and
+/// without this limit, building a page of large objects could stall the leader until it loses leadership. Even if its
+/// last object has the maximum size, a page fits in gRPC's default 4 MiB message limit.
 const MAX_PAGE_BYTES: usize = 2 << 20;
 
 async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listing, Status> {

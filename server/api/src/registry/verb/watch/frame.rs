@@ -15,8 +15,8 @@ use crate::egress::Egress;
 use crate::storage::document::Document;
 use crate::storage::store::Stored;
 
-/// Maximum number of cached events, about one second's worth in the busiest cluster. A watcher that lags further
-/// encodes events itself.
+/// Maximum number of cached events, about one second's worth in the busiest cluster. A watcher that lags further behind
+/// encodes the events itself, without the cache.
 const MAX_EVENTS: usize = 2048;
 /// Maximum total size of the cached objects. Their parsed and encoded forms take about four times as much.
 const MAX_BYTES: usize = 2 * 1024 * 1024;
@@ -243,7 +243,8 @@ impl FrameCache {
             .first_key_value()
             .map_or(0, |((revision, ..), _)| *revision);
         if cached.is_full() && event.kv.mod_revision < oldest {
-            // A lagging watcher must not evict events that other watchers are about to read.
+            // Do not cache this old event. It belongs to a lagging watcher, and must not evict events that other
+            // watchers are about to read.
             return fresh();
         }
         let shared = fresh();
