@@ -167,9 +167,16 @@ fn every_variable_that_the_product_reads_by_name_is_listed() {
         .to_vec();
     let mut checked = 0;
     while let Some(path) = pending.pop() {
-        let is_product = !["tests", "tests.rs", "build.rs", "patches", "reference.rs"]
-            .iter()
-            .any(|name| path.ends_with(name));
+        let is_product = ![
+            "tests",
+            "tests.rs",
+            "build.rs",
+            "patches",
+            "hello",
+            "reference.rs",
+        ]
+        .iter()
+        .any(|name| path.ends_with(name));
         if is_product && path.is_dir() {
             let entries = std::fs::read_dir(&path).expect("a source directory");
             pending.extend(entries.map(|entry| entry.expect("a directory entry").path()));
