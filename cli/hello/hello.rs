@@ -89,7 +89,7 @@ fn main() {
         }
     };
     println!(
-        "hello {} on pod {} is listening on port {port}",
+        "hello {} on pod {} listens on port {port}",
         identity.version, identity.pod
     );
     let open = Arc::new(AtomicUsize::new(0));
@@ -272,7 +272,7 @@ fn call(target: &upstream::Target, headers: Vec<(String, String)>) -> Response {
         Err(error) => (
             "502 Unreachable".to_owned(),
             Vec::new(),
-            format!("failed to call the upstream: {error}\n"),
+            format!("the upstream cannot be called: {error}\n"),
         ),
     }
 }

@@ -93,7 +93,7 @@ pub struct Affected {
     pub types: Types,
     /// Names of additional EDS resources to regenerate.
     pub endpoints: BTreeSet<String>,
-    /// The current version of the workload's scope.
+    /// The current version of the workload's scope, which is the set of services that are visible to the workload.
     pub scope_version: ScopeVersion,
 }
 

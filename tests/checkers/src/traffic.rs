@@ -293,10 +293,11 @@ impl<'a> Timeline<'a> {
             .then_some(first.at_ms)
     }
 
-    /// Returns the earliest time at which the proxy may have selected the host for this arrival. If a sample shows no
-    /// pending requests, then all requests with an already selected host had been sent by the time of that sample.
-    /// Those requests arrive within the transit time of the sample, so a request that arrives later must have had its
-    /// host selected after the sample.
+    /// Returns the earliest time at which the proxy may have selected the host for the request in `arrival`.
+    ///
+    /// If a sample of the proxy's state shows no pending requests, every request whose host was selected before that
+    /// sample had already been sent. Such a request arrives at most one network transit time after the sample. A
+    /// request that arrives later must therefore have had its host selected after the sample.
     fn earliest_selection(&self, arrival: &Arrival) -> u64 {
         let sent_ms = arrival.at_ms.saturating_sub(arrival.transit_ms);
         let earliest_ms = sent_ms.saturating_sub(self.bounds.wait_ms);

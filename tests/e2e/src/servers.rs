@@ -1,4 +1,4 @@
-//! Queries and changes a cluster's Raft membership with the current gRPC client.
+//! Queries and changes a cluster's Raft membership with this release's gRPC client.
 
 use std::time::Duration;
 

@@ -340,11 +340,7 @@ impl Drop for ChildGuard {
 
 /// Checks requests from servers to nodes: logs, proxying, metrics and port forwarding.
 fn check_node_endpoints(kubectl: &Kubectl) -> Result<()> {
-    ensure!(
-        kubectl
-            .ok(&["logs", "web"])?
-            .contains("is listening on port")
-    );
+    ensure!(kubectl.ok(&["logs", "web"])?.contains("listens on port"));
     for (path, expected) in [
         ("namespaces/default/pods/web/proxy/headers", "host: "),
         (

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
-use e2e::eventually;
+use e2e::{eventually, http};
 
 const PAGE: &str = "../../docs/reference/metrics.md";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An Ingress is needed because a gateway exports cluster statistics only for the backends that its routes refer to.
+/// An Ingress is needed because a gateway exports cluster statistics only for the backends to which it has sent a request.
 const INGRESS: &str = "
 apiVersion: networking.k8s.io/v1
 kind: Ingress
@@ -85,7 +85,14 @@ fn metrics_reference_lists_what_a_cluster_exports() -> Result<()> {
     let scrape = |path: &str| kubectl.ok(&["get", "--raw", path]);
     kubectl.apply(INGRESS)?;
     kubectl.apply(OUTLIER_DETECTION)?;
+    let node = cluster.machine("node-1")?;
+    let gateway = format!(
+        "{}:80",
+        node["address"].as_str().context("node has no address")?
+    )
+    .parse()?;
     let (proxy, _) = eventually("the gateway exports cluster statistics", TIMEOUT, || {
+        http::get(gateway, "hello.example", "/", &[])?;
         let pods = kubectl.json(&[
             "get",
             "pods",

@@ -118,7 +118,7 @@ fn cluster_id_is_exclusive() -> Result<()> {
     }
     std::fs::write(old.join("up.json"), state.to_string())?;
     let rejected = run(&["up"], &old)?;
-    let expected = format!("which the cluster in {} has", cluster.data().display());
+    let expected = format!("which the cluster in {} now uses", cluster.data().display());
     ensure!(text(&rejected).contains(&expected), "{}", text(&rejected));
     let resources = host_resources(&id)?;
     let down = run(&["down"], &old)?;
