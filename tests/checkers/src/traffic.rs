@@ -68,7 +68,7 @@ pub struct Arrival {
     pub host: String,
     /// True if the upstream truncated its response.
     pub truncated: bool,
-    /// The maximum time that the request may have been in transit.
+    /// An upper bound on the time that the request spent on the network.
     pub transit_ms: u64,
     /// The version of the route that the request was sent through.
     pub configuration: Option<u64>,

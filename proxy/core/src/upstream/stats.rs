@@ -42,7 +42,7 @@ counters! {
     upstream_rq_retry_backoff_exponential "Retries with exponential backoff.";
     upstream_rq_retry_backoff_ratelimited "Retries whose backoff came from a response header.";
     retry_or_shadow_abandoned "Requests too large to buffer for retries or mirrors.";
-    upstream_cx_total "Connections.";
+    upstream_cx_total "Upstream connections opened.";
     upstream_cx_overflow "Connection attempts that reached the connection circuit breaker.";
     upstream_cx_none_healthy "Requests for which no host was available.";
     upstream_cx_connect_fail "Connection attempts that failed.";

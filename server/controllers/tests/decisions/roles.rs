@@ -53,7 +53,7 @@ fn aggregated_role_has_exactly_the_selected_rules() {
     assert_eq!(resources(&world, "all"), ["pods", "nodes", "secrets"]);
     assert_eq!(resources(&world, "beyond"), ["events"]);
 
-    // Changes to the labels or rules of the source roles are applied.
+    // The aggregated ClusterRole follows changes to the labels or rules of its source roles.
     world.edit(kinds::CLUSTER_ROLE, "all", |role| {
         role["metadata"]["labels"] = json!({"to": "up"});
     });

@@ -39,7 +39,10 @@ pub fn check_rule_per_operation(cluster: &Cluster) -> Result<()> {
     // A RoleBinding allows `explain` in its namespace, but no cluster-scoped operation.
     grant(json!([rule("*", "*")]))?;
     bind("rolebinding", "operator")?;
-    fails(&mut run(&explain("default"))?, "no pod of pod default/a")?;
+    fails(
+        &mut run(&explain("default"))?,
+        "no pod found for pod default/a",
+    )?;
     fails(&mut run(&explain("kube-system"))?, "resource \"routes\"")?;
     fails(&mut run("status")?, "cannot get resource \"servers\"")?;
     fails(&mut run(&backup)?, "cannot create resource \"backups\"")?;

@@ -170,8 +170,8 @@ impl Prometheus {
                 .filter_map(|it| it["annotations"]["summary"].as_str())
                 .collect();
             for expected in [
-                "requests to web.shop.svc.cluster.local fail",
-                "payments.bank.svc.cluster.local are ejected",
+                "requests to web.shop.svc.cluster.local are failing",
+                "keeps ejecting hosts of outbound|80||payments.bank.svc.cluster.local",
             ] {
                 ensure!(
                     summaries.iter().any(|it| it.contains(expected)),
