@@ -43,7 +43,7 @@ def overview_links_to_scheduling_failure(page):
     assert "token" not in page.value("location.href")
     page.screenshot(PICTURES / "dashboard-overview.png")
     page.click("a.line", "reports")
-    page.wait_for(".notice", "Pod is not scheduled.*node-1.*Insufficient cpu: wants")
+    page.wait_for(".notice", "Pod is not scheduled.*node-1.*Insufficient cpu: requested")
     page.click(".tabs a", "YAML")
     page.wait_for("pre", "name: reports")
     page.wait_for_absent("pre", "fieldsV1")
