@@ -222,10 +222,10 @@ fn respond(path: &str, json: bool, identity: &Identity, headers: Vec<(String, St
             .map(|(name, value)| format!("{name}: {value}\n"));
         return plain(200, lines.collect());
     }
-    let asked = bare
+    let requested = bare
         .strip_prefix("/status/")
         .and_then(|code| code.parse::<u16>().ok());
-    let status = asked
+    let status = requested
         .filter(|code| (200..600).contains(code))
         .unwrap_or(identity.status);
     let delay_ms = bare
@@ -246,12 +246,12 @@ fn respond(path: &str, json: bool, identity: &Identity, headers: Vec<(String, St
         );
         return plain(status, body);
     }
-    let place = if node == UNKNOWN {
+    let location = if node == UNKNOWN {
         String::new()
     } else {
         format!(" on {node}")
     };
-    let own = format!("hello from {pod}{place}, version {version}\n");
+    let own = format!("hello from {pod}{location}, version {version}\n");
     match &identity.upstream {
         Some(target) => {
             let (status, headers, body) = call(target, headers);

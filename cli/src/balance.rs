@@ -169,9 +169,9 @@ mod tests {
 
     #[tokio::test]
     async fn skips_unreachable_server() -> Result<()> {
-        let gone = TcpListener::bind("127.0.0.1:0").await?;
-        let gone_address = gone.local_addr()?;
-        drop(gone);
+        let closed = TcpListener::bind("127.0.0.1:0").await?;
+        let gone_address = closed.local_addr()?;
+        drop(closed);
         let alive = TcpListener::bind("127.0.0.1:0").await?;
         let (_, servers) = watch::channel(backends([gone_address, alive.local_addr()?]));
         let front = TcpListener::bind("127.0.0.1:0").await?;

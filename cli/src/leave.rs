@@ -235,7 +235,7 @@ mod tests {
             "tls/node-key.pem",
             "ipv6.json.new",
         ];
-        let kept = [
+        let retained = [
             "volumes/pvc-1_default_db/rows",
             "manifests/web.yaml",
             "built/images.json",
@@ -247,12 +247,12 @@ mod tests {
             "tls/ca-key.pem",
         ];
         write(data, &state);
-        write(data, &kept);
+        write(data, &retained);
         remove_state(data).expect("removed");
         for file in state {
             assert!(!data.join(file).exists(), "{file} remains");
         }
-        for file in kept {
+        for file in retained {
             assert!(data.join(file).exists(), "{file} is deleted");
         }
         let report = describe_kept(data).expect("listed");
@@ -263,8 +263,7 @@ mod tests {
 
     #[test]
     fn mounted_volumes_are_unmounted_and_not_emptied() {
-        if !nix::unistd::geteuid().is_root() {
-            trireme_skip::skip("mounting requires root");
+        if !trireme_skip::require_root() {
             return;
         }
         let scratch = tempfile::tempdir().expect("directory");

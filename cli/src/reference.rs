@@ -1,6 +1,6 @@
 //! Generates `docs/reference/flags-and-environment.md` from the command-line parser, and tests that it is current.
 //!
-//! To update the page, run `TRIREME_RECORD=1 cargo test --release -p trireme --bin trireme reference`.
+//! To update the page, run `UPDATE_GOLDEN=1 cargo test --release -p trireme --bin trireme reference`.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -149,13 +149,13 @@ fn page_is_current() {
         root().join(PAGE),
         page().expect("formatting a string cannot fail"),
     );
-    if std::env::var_os("TRIREME_RECORD").is_some() {
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&path, &generated).expect(PAGE);
     }
     let stored = std::fs::read_to_string(&path).expect(PAGE);
     assert!(
         stored == generated,
-        "{PAGE} is out of date; run this test with TRIREME_RECORD=1"
+        "{PAGE} is out of date; run this test with UPDATE_GOLDEN=1"
     );
 }
 
@@ -187,9 +187,9 @@ fn every_variable_that_the_product_reads_by_name_is_listed() {
                     .split(call)
                     .skip(1)
                     .filter_map(|rest| rest.split('"').next());
-                // `TRIREME_RECORD` is read by tests only.
+                // `UPDATE_GOLDEN` is read by tests only.
                 for name in
-                    names.filter(|name| *name == name.to_uppercase() && *name != "TRIREME_RECORD")
+                    names.filter(|name| *name == name.to_uppercase() && *name != "UPDATE_GOLDEN")
                 {
                     assert!(
                         page.contains(&format!("`{name}`")),

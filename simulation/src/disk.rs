@@ -204,7 +204,7 @@ fn bytes_in(pairs: &KeyValueMap) -> u64 {
 
 /// The result of a crash: how many unsynced batches survived, and how many were lost.
 pub struct CrashOutcome {
-    pub kept: usize,
+    pub surviving: usize,
     pub lost: usize,
 }
 
@@ -243,12 +243,12 @@ impl Disk {
     pub fn crash(&self) -> CrashOutcome {
         let mut inner = self.inner();
         let unsynced = std::mem::take(&mut inner.unsynced);
-        let kept = match inner.random.random_range(0..3) {
+        let surviving = match inner.random.random_range(0..3) {
             0 => 0,
             1 => unsynced.len(),
             _ => inner.random.random_range(0..=unsynced.len()),
         };
-        for batch in &unsynced[..kept] {
+        for batch in &unsynced[..surviving] {
             inner.durable.apply(batch);
         }
         inner.synced += unsynced.len() as u64;
@@ -256,8 +256,8 @@ impl Disk {
         inner.receiving = 0;
         inner.installing = 0;
         CrashOutcome {
-            kept,
-            lost: unsynced.len() - kept,
+            surviving,
+            lost: unsynced.len() - surviving,
         }
     }
 

@@ -32,7 +32,7 @@ def encoded(value):
     return messages.Object(json=json.dumps(value).encode())
 
 
-def told(value):
+def compact_json(value):
     return json.dumps(value, separators=(",", ":"))
 
 
@@ -40,33 +40,33 @@ def main():
     with open(sys.argv[1], encoding="utf-8") as file:
         channel = connect(json.load(file))
     resources = services.ResourcesStub(channel)
-    place = {"resource": CONFIG_MAPS, "namespace": "default"}
+    scope = {"resource": CONFIG_MAPS, "namespace": "default"}
 
-    apply = {**place, "name": "colours", "object": encoded(COLOURS), "field_manager": "example"}
-    for what, dry_run in (("tried", True), ("applied", False)):
-        answer = resources.Apply(messages.ApplyRequest(**apply, dry_run=dry_run))
-        print(f"{what}: {told(json.loads(answer.json)['data'])}")
+    apply = {**scope, "name": "colours", "object": encoded(COLOURS), "field_manager": "example"}
+    for step, dry_run in (("tried", True), ("applied", False)):
+        reply = resources.Apply(messages.ApplyRequest(**apply, dry_run=dry_run))
+        print(f"{step}: {compact_json(json.loads(reply.json)['data'])}")
 
     try:
-        resources.Create(messages.CreateRequest(**place, object=encoded(COLOURS)))
-        sys.exit("it was made twice")
+        resources.Create(messages.CreateRequest(**scope, object=encoded(COLOURS)))
+        sys.exit("creating a duplicate succeeded")
     except grpc.RpcError as error:
         # Errors carry a Kubernetes Status object.
         status = json.loads(dict(error.trailing_metadata())["trireme-status-bin"])
         print(f"refused: {status['reason']}: {status['message']}")
 
-    selection = {**place, "field_selector": "metadata.name=colours"}
+    selection = {**scope, "field_selector": "metadata.name=colours"}
     watch = resources.Watch(messages.WatchRequest(**selection))
     event = next(watch)
     name = json.loads(event.object.json)["metadata"]["name"]
-    print(f"watched: {messages.WatchEvent.Type.Name(event.type)} {told(name)}")
+    print(f"watched: {messages.WatchEvent.Type.Name(event.type)} {compact_json(name)}")
     watch.cancel()
 
     table = json.loads(resources.Table(messages.TableRequest(**selection)).json)
-    print(f"shown: {told(table['rows'][0]['cells'][0])}")
+    print(f"shown: {compact_json(table['rows'][0]['cells'][0])}")
 
-    reply = resources.Delete(messages.DeleteRequest(**place, name="colours"))
-    print(f"deleted: {told(reply.deleted)}")
+    reply = resources.Delete(messages.DeleteRequest(**scope, name="colours"))
+    print(f"deleted: {compact_json(reply.deleted)}")
 
 
 main()

@@ -223,9 +223,8 @@ mod tests {
     /// A process in a real v2 cgroup can open only the devices that the rules allow.
     #[test]
     fn kernel_enforces_device_rules() {
-        // SAFETY: `geteuid` has no preconditions.
-        if unsafe { libc::geteuid() } != 0 {
-            return trireme_skip::skip("attaching a device filter requires root");
+        if !trireme_skip::require_root() {
+            return;
         }
         let mounts = std::fs::read_to_string("/proc/self/mounts").expect("mounts");
         let Some(root) = mounts.lines().find_map(|line| {

@@ -176,8 +176,8 @@ mod tests {
             .collect();
         assert_eq!(names[0], "usr/local/bin/true");
         assert!(names.contains(&"etc/passwd".to_owned()), "{names:?}");
-        if !rustix::process::geteuid().is_root() {
-            return trireme_skip::skip("requires root");
+        if !trireme_skip::require_root() {
+            return;
         }
         // Run the binary in a chroot that contains only the layer.
         let root = tempfile::tempdir().unwrap();

@@ -70,8 +70,7 @@ struct Fixture {
 
 impl Fixture {
     async fn new(registries: &str) -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            trireme_skip::skip("unpacking image layers requires root");
+        if !trireme_skip::require_root() {
             return None;
         }
         let scratch = tempfile::tempdir().expect("directory");

@@ -10,13 +10,7 @@ use std::process::Command;
 use support::{Registry, make_layout, run};
 use trireme_image::{Image, ImageError, ImageStore, PullSecrets, Registries, resolve_user};
 
-fn is_root() -> bool {
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        trireme_skip::skip("unpacking image layers requires root");
-    }
-    root
-}
+use trireme_skip::require_root;
 
 async fn store(root: &Path, registries: &str) -> ImageStore {
     let registries = Registries::parse(registries, Path::new("registries.yaml")).expect("yaml");
@@ -62,7 +56,7 @@ fn check_content(image: &Image) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_http_by_registries_yaml() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let registry = Registry::plain();
@@ -162,7 +156,7 @@ async fn plain_http_by_registries_yaml() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_and_basic_authentication() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let registry = Registry::secured();
@@ -238,7 +232,7 @@ async fn tls_and_basic_authentication() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mirrors_fail_over_and_rewrite_names() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let registry = Registry::plain();
@@ -262,7 +256,7 @@ async fn mirrors_fail_over_and_rewrite_names() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn archives_are_imported() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let work = tempfile::tempdir().expect("directory");
@@ -320,7 +314,7 @@ async fn archives_are_imported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn builtin_images_need_no_registry() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let work = tempfile::tempdir().expect("directory");

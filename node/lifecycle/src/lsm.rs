@@ -84,8 +84,8 @@ pub fn admit(pod: &Pod, host: Modules) -> Result<(), Outcome> {
     };
     let needs_profile = |it| matches!(app_armor(pod, it), Profile::Default | Profile::Named(_));
     if !host.app_armor && containers().any(needs_profile) {
-        let why = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
-        return reject("AppArmor", why);
+        let explanation = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
+        return reject("AppArmor", explanation);
     }
     Ok(())
 }

@@ -51,7 +51,7 @@ fn insert_accept_rules<A: Address>(
     for family in [A::NFT_FAMILY, INET_FAMILY] {
         for chain in dropping_chains(family, &list(&["chains", family])?) {
             let Chain { table, name, .. } = &chain;
-            let what = match (chain.input, dns) {
+            let selector = match (chain.input, dns) {
                 (true, None) => continue,
                 (true, Some(dns)) => vec![format!("ip saddr {pods} ip daddr {dns}")],
                 (false, _) => vec![format!("ip saddr {pods}"), format!("ip daddr {pods}")],
@@ -60,11 +60,13 @@ fn insert_accept_rules<A: Address>(
                 continue;
             }
             let chain_path = format!("{family} {table} {name}");
-            let rule = |what: String| {
-                let what = A::translate_rules(what);
-                format!("insert rule {chain_path} {what} counter accept comment \"{comment}\"\n")
+            let rule = |selector: String| {
+                let selector = A::translate_rules(selector);
+                format!(
+                    "insert rule {chain_path} {selector} counter accept comment \"{comment}\"\n"
+                )
             };
-            let rules: String = what.into_iter().map(rule).collect();
+            let rules: String = selector.into_iter().map(rule).collect();
             nft::apply("the host firewall rules for pods", &rules)?;
             changed.push(chain_path);
         }
@@ -97,8 +99,8 @@ pub fn withdraw_as(comment: &str) -> Result<(), NetworkError> {
     Ok(())
 }
 
-fn list(what: &[&str]) -> Result<String, NetworkError> {
-    let output = Command::new("nft").arg("list").args(what).output();
+fn list(selector: &[&str]) -> Result<String, NetworkError> {
+    let output = Command::new("nft").arg("list").args(selector).output();
     let output = output.map_err(|source| NetworkError::NftMissing { source })?;
     // Ignore the exit status, because a table may be deleted while it is being listed.
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

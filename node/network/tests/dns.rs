@@ -11,7 +11,7 @@ use std::thread;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use lab::{IO_TIMEOUT, Lab, ip, is_root};
+use lab::{IO_TIMEOUT, Lab, ip, require_root};
 use trireme_network::dns::{
     EndpointRecord, SERVER_ADDRESS, Server, ServerConfig, ServiceAddress, ServiceRecord, Snapshot,
     claim_address, release_address,
@@ -67,7 +67,7 @@ fn upstream(socket: UdpSocket) {
 
 #[test]
 fn pods_resolve_through_node_dns() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root, refused};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, refused, require_root};
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain};
 use trireme_network::{
     Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Policies, PolicyRules,
@@ -173,7 +173,7 @@ fn count(from: &Path, address: &str, port: u16, calls: usize) -> BTreeMap<String
 
 #[test]
 fn both_pod_addresses_are_usable_immediately() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();
@@ -199,7 +199,7 @@ fn both_pod_addresses_are_usable_immediately() {
 
 #[test]
 fn cross_node_ipv6_works_with_or_without_node_ipv6() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = TwoNodes::new();
@@ -243,7 +243,7 @@ fn cross_node_ipv6_works_with_or_without_node_ipv6() {
 
 #[test]
 fn services_route_to_ipv6_endpoints() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = TwoNodes::new();
@@ -319,7 +319,7 @@ fn services_route_to_ipv6_endpoints() {
 
 #[test]
 fn ipv6_session_affinity() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = TwoNodes::new();
@@ -363,7 +363,7 @@ fn ipv6_session_affinity() {
 
 #[test]
 fn ipv6_udp_flows_follow_endpoint_changes() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = TwoNodes::new();
@@ -408,7 +408,7 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
 
 #[test]
 fn policies_are_enforced_for_ipv6() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();

@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
 use std::thread;
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root, serve_tcp};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root, serve_tcp};
 use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 use trireme_network::{
     Interception, PROBE_MARK, ServiceRule, ServiceRules, ServiceRulesConfig, namespace, run_in,
@@ -85,7 +85,7 @@ fn pod(lab: &mut Lab) -> (Node, std::path::PathBuf) {
 
 #[test]
 fn intercepts_all_but_proxy_and_probe_traffic() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();
@@ -144,7 +144,7 @@ fn intercepts_all_but_proxy_and_probe_traffic() {
 
 #[test]
 fn annotations_exclude_ports_and_cidrs() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();

@@ -7,7 +7,7 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root};
 use trireme_network::{
     Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Protocol, ServiceRule,
     ServiceRules, ServiceRulesConfig, run_in,
@@ -78,7 +78,7 @@ fn routed_nodes(lab: &mut Lab, with_ipv4: bool) -> [(Node, PathBuf); 2] {
 
 #[test]
 fn ipv6_only_pods_connect_through_vxlan() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();
@@ -142,7 +142,7 @@ fn ipv6_only_pods_connect_through_vxlan() {
 
 #[test]
 fn ipv4_pods_work_on_ipv6_only_nodes() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();

@@ -2,12 +2,12 @@
 
 mod lab;
 
-use lab::{Lab, call, cidr, ip, is_root, serve_tcp};
+use lab::{Lab, call, cidr, ip, require_root, serve_tcp};
 use trireme_network::{NodeRoutes, PeerRoute, namespace, run_in, topology};
 
 #[test]
 fn pod_network_setup_list_and_teardown() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();
@@ -67,7 +67,7 @@ fn pod_network_setup_list_and_teardown() {
 
 #[test]
 fn setup_in_external_namespace() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();
@@ -94,7 +94,7 @@ fn setup_in_external_namespace() {
 
 #[test]
 fn pods_connect_directly_within_a_subnet() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();
@@ -153,7 +153,7 @@ fn pods_connect_directly_within_a_subnet() {
 
 #[test]
 fn pods_connect_through_vxlan_across_subnets() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();
@@ -203,7 +203,7 @@ fn pods_connect_through_vxlan_across_subnets() {
 
 #[test]
 fn shared_uplink_gives_outbound_access() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root, serve_tcp, serve_udp};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root, serve_tcp, serve_udp};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain, Ports};
@@ -106,7 +106,7 @@ fn node(lab: &mut Lab) -> Node {
 
 #[test]
 fn kernel_matches_reference_model() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();
@@ -220,7 +220,7 @@ fn blocked(from: &Path, address: &str, port: u16) -> bool {
 
 #[test]
 fn service_traffic_is_filtered_by_client_address() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();
@@ -302,7 +302,7 @@ fn service_traffic_is_filtered_by_client_address() {
 
 #[test]
 fn rules_survive_restart_and_keep_established_connections() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();

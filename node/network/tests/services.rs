@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root, refused, serve_tcp, serve_udp};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, refused, require_root, serve_tcp, serve_udp};
 use trireme_network::{
     Affinity, Endpoint, NodeRoutes, PeerRoute, Protocol, ServiceRule, ServiceRules,
     ServiceRulesConfig, run_in, topology,
@@ -52,7 +52,7 @@ fn service(name: &str, address: &str, endpoints: &[(&str, bool)]) -> ServiceRule
 
 #[test]
 fn load_balancer_source_ranges_are_enforced() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = two_nodes();
@@ -158,7 +158,7 @@ fn two_nodes() -> TwoNodes {
 
 #[test]
 fn connections_are_spread_evenly_and_updates_are_incremental() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = two_nodes();
@@ -260,7 +260,7 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
 
 #[test]
 fn hairpin_and_session_affinity() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = two_nodes();
@@ -292,7 +292,7 @@ fn hairpin_and_session_affinity() {
 
 #[test]
 fn session_affinity_survives_scaling() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = two_nodes();
@@ -371,7 +371,7 @@ fn session_affinity_survives_scaling() {
 
 #[test]
 fn host_ports_apply_only_to_node_addresses() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = two_nodes();
@@ -435,7 +435,7 @@ fn host_ports_apply_only_to_node_addresses() {
 
 #[test]
 fn node_ports_serve_external_clients() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = two_nodes();
@@ -533,7 +533,7 @@ fn node_ports_serve_external_clients() {
 
 #[test]
 fn service_only_ip_rejects_other_ports() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = two_nodes();
@@ -569,7 +569,7 @@ fn service_only_ip_rejects_other_ports() {
 
 #[test]
 fn udp_flows_follow_endpoint_changes() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let two = two_nodes();
@@ -612,7 +612,7 @@ fn udp_flows_follow_endpoint_changes() {
 
 #[test]
 fn one_endpoint_among_thousands_is_cheap_to_change() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let mut lab = Lab::new();

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root};
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain};
 use trireme_network::{
     Address, Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Policies,
@@ -255,7 +255,7 @@ impl Subnets {
 
 #[test]
 fn services_work_across_subnets_with_any_reverse_path_filter() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let subnets = Subnets::new();
@@ -275,7 +275,7 @@ fn services_work_across_subnets_with_any_reverse_path_filter() {
 
 #[test]
 fn replies_to_any_source_address_of_a_node_use_the_tunnel() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let subnets = Subnets::new();
@@ -317,7 +317,7 @@ fn replies_to_any_source_address_of_a_node_use_the_tunnel() {
 
 #[test]
 fn network_policy_matches_the_address_of_the_forwarding_node() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let subnets = Subnets::new();
@@ -359,7 +359,7 @@ fn network_policy_matches_the_address_of_the_forwarding_node() {
 
 #[test]
 fn routing_rules_are_removed_with_the_last_peer_and_on_leave() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let subnets = Subnets::new();

@@ -643,10 +643,10 @@ fn ports_are_forwarded_over_the_channels_of_a_websocket() {
     for greeting in [[0, 81, 0], [1, 81, 0], [2, 0x90, 0x1f], [3, 0x90, 0x1f]] {
         assert_eq!(socket.read().unwrap().into_data(), greeting[..]);
     }
-    let refusal = socket.read().unwrap().into_data();
+    let error_frame = socket.read().unwrap().into_data();
     assert!(
-        refusal.starts_with(b"\x01error forwarding port 81"),
-        "{refusal:?}"
+        error_frame.starts_with(b"\x01error forwarding port 81"),
+        "{error_frame:?}"
     );
     socket.send(Message::binary(&b"\x02there"[..])).unwrap();
     assert_eq!(socket.read().unwrap().into_data(), "\x02there");
@@ -658,7 +658,7 @@ fn ports_are_forwarded_over_the_channels_of_a_websocket() {
     drop(socket);
     api.wait_for_sessions();
     for query in ["", "ports=0", "ports=http"] {
-        let told = open(query, "v4.channel.k8s.io").unwrap_err();
-        assert!(told.contains("400"), "{query}: {told}");
+        let error = open(query, "v4.channel.k8s.io").unwrap_err();
+        assert!(error.contains("400"), "{query}: {error}");
     }
 }

@@ -258,8 +258,8 @@ mod tests {
         workers.reconcile(pods.path()).unwrap();
         assert_eq!(Vec::from_iter(workers.serving.keys()), ["broken"]);
         let mut states = workers.states.subscribe();
-        let told = states.wait_for(|it| !it.is_empty()).await.unwrap().clone();
-        let reason = told["broken"].as_str().unwrap();
+        let reported = states.wait_for(|it| !it.is_empty()).await.unwrap().clone();
+        let reason = reported["broken"].as_str().unwrap();
         assert!(reason.contains("/nowhere/netns"), "{reason}");
 
         std::fs::remove_file(enrollment).unwrap();

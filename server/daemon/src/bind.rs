@@ -83,13 +83,13 @@ async fn bind_batch(
             return failures.map(|it| Failure::unknown(it, &error)).collect();
         }
     };
-    let answers = intents.into_iter().zip(rejections);
-    let answers = answers.filter_map(|(intent, rejection)| {
-        let answer = match rejection {
+    let outcomes = intents.into_iter().zip(rejections);
+    let outcomes = outcomes.filter_map(|(intent, rejection)| {
+        let outcome = match rejection {
             None => Ok(None),
             Some(status) => Err(Error::Status(status)),
         };
-        report_result(recorder, intent, started_at, answer).err()
+        report_result(recorder, intent, started_at, outcome).err()
     });
-    answers.collect()
+    outcomes.collect()
 }

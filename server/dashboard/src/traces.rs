@@ -147,7 +147,7 @@ mod tests {
         store.add(span("quiet", 0));
         (1..=50_000).for_each(|number| store.add(span("loud", number)));
         assert!(store.bytes <= MAX_BYTES);
-        let kept = |number| store.spans(&[&span("", number).trace]).len();
+        let stored_spans = |number| store.spans(&[&span("", number).trace]).len();
         assert_eq!([kept(0), kept(1), kept(50_000)], [1, 0, 1]);
         let found = store.find(&Search::default());
         assert_eq!((found.len(), found[0].0), (MAX_TRACES, 50_000));

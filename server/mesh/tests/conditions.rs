@@ -54,7 +54,7 @@ spec:
   hosts: [reviews]
   gateways: [nowhere, mesh]
   http:
-  - {match: [{uri: {prefix: /1}}], route: [{destination: {host: nobody}}]}
+  - {match: [{uri: {prefix: /1}}], route: [{destination: {host: absent}}]}
   - {match: [{uri: {prefix: /2}}], route: [{destination: {host: reviews, subset: v9}}]}
   - {match: [{uri: {prefix: /3}}], route: [{destination: {host: reviews, port: {number: 1}}}]}
   - {match: [{uri: {prefix: /4}}], route: [{destination: {host: plain.other.svc.cluster.local}}]}
@@ -67,7 +67,7 @@ spec: {hosts: [ghost], http: [{route: [{destination: {host: ratings}}]}]}";
         yaml,
         &[
             "[IST0101] Referenced gateway not found: \"default/nowhere\"",
-            "[IST0101] Referenced host not found: \"nobody.default.svc.cluster.local\"",
+            "[IST0101] Referenced host not found: \"absent.default.svc.cluster.local\"",
             "[IST0101] Referenced host+subset in destinationrule not found: \"reviews.default.svc.cluster.local+v9\"",
             "[IST0101] Referenced host:port not found: \"reviews.default.svc.cluster.local:1\"",
             "[IST0112] Destination \"plain.other.svc.cluster.local\" has multiple ports (8000, 9000, 3306)",
@@ -82,7 +82,7 @@ fn reports_selectors_and_hosts_that_match_nothing() {
     let yaml = "
 kind: DestinationRule
 metadata: {name: a}
-spec: {host: nobody, subsets: []}
+spec: {host: absent, subsets: []}
 ---
 kind: DestinationRule
 metadata: {name: b}
@@ -90,7 +90,7 @@ spec: {host: reviews, subsets: [{name: v9, labels: {version: v9}}], trafficPolic
 ---
 kind: Gateway
 metadata: {name: g}
-spec: {selector: {app: nobody}, servers: [{port: {number: 80, name: http, protocol: HTTP}, hosts: [a.example.com]}]}
+spec: {selector: {app: absent}, servers: [{port: {number: 80, name: http, protocol: HTTP}, hosts: [a.example.com]}]}
 ---
 kind: VirtualService
 metadata: {name: v}
@@ -98,16 +98,16 @@ spec: {hosts: [b.example.com], gateways: [g], http: [{route: [{destination: {hos
 ---
 kind: Sidecar
 metadata: {name: s}
-spec: {workloadSelector: {labels: {app: nobody}}, egress: [{hosts: [other/missing.example.com]}]}";
+spec: {workloadSelector: {labels: {app: absent}}, egress: [{hosts: [other/missing.example.com]}]}";
     assert_findings(
         yaml,
         &[
-            "[IST0174] Host nobody.default.svc.cluster.local does not match any service in the mesh",
+            "[IST0174] Host absent.default.svc.cluster.local does not match any service in the mesh",
             "[IST0173] Subset v9 selects no pods",
             "Traffic to reviews.default.svc.cluster.local is plaintext because TLS mode ISTIO_MUTUAL",
-            "Gateway default/g: [IST0127] No pod has the labels app=nobody",
+            "Gateway default/g: [IST0127] No pod has the labels app=absent",
             "[IST0132] Gateway default/g does not declare the hosts b.example.com",
-            "Sidecar default/s: [IST0127] No pod has the labels app=nobody",
+            "Sidecar default/s: [IST0127] No pod has the labels app=absent",
             "[IST0101] Referenced host in Sidecar not found: \"other/missing.example.com\"",
         ],
     );
@@ -306,7 +306,7 @@ fn strict_policy_reports_missing_identities() {
     let strict = "
 kind: PeerAuthentication
 metadata: {name: strict}
-spec: {selector: {matchLabels: {app: nobody}}, mtls: {mode: STRICT}}";
+spec: {selector: {matchLabels: {app: absent}}, mtls: {mode: STRICT}}";
     let found = trireme_mesh::conditions::findings(&mesh(strict));
     let reasons: Vec<&str> = found.iter().map(|it| it.reason).collect();
     assert_eq!(reasons, ["NoMatchingWorkloadsFound", "IdentitiesNotIssued"]);

@@ -93,14 +93,13 @@ fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
 
 #[test]
 fn envoy_accepts_golden_configuration() {
-    let variable = |name| std::env::var(name).ok();
-    let peers = variable("TRIREME_PEERS").unwrap_or_else(|| {
-        format!(
-            "{}/.cache/trireme/peers",
-            variable("HOME").unwrap_or_default()
-        )
-    });
-    let envoy = variable("ENVOY").unwrap_or_else(|| format!("{peers}/envoy/bin/envoy"));
+    let installed = || {
+        trireme_skip::peers()
+            .join("envoy/bin/envoy")
+            .display()
+            .to_string()
+    };
+    let envoy = std::env::var("ENVOY").unwrap_or_else(|_| installed());
     if !Path::new(&envoy).exists() {
         return trireme_skip::skip(format!("{envoy} is missing; run scripts/peers.sh"));
     }

@@ -380,9 +380,9 @@ proptest! {
                 let known: BTreeMap<_, _> = before.into_iter().map(|(kind, it)| ((kind, it.name), it.version)).collect();
                 for (kind, resource) in all_resources(&mesh, who) {
                     let same = known.get(&(kind, resource.name.clone())) == Some(&resource.version);
-                    let told = affected.types.contains(trireme_mesh::Types::of(kind))
+                    let invalidated = affected.types.contains(trireme_mesh::Types::of(kind))
                         || (kind == Kind::Endpoint && affected.endpoints.contains(&resource.name));
-                    prop_assert!(same || told, "{} {} was changed by {} but not invalidated: {:?}", kind, resource.name, object, affected);
+                    prop_assert!(same || invalidated, "{} {} was changed by {} but not invalidated: {:?}", kind, resource.name, object, affected);
                 }
             }
             // Applying the same object again invalidates nothing.

@@ -58,14 +58,19 @@ async fn restores_from_a_backup() {
     let (expected, last_revision) = (contents(fleet.at(1)), fleet.at(1).revision());
     let copy = state(fleet.at(1));
 
-    let place = tempfile::tempdir().unwrap();
+    let scratch = tempfile::tempdir().unwrap();
     let (owner, member) = (Owner::new(7), Member::default());
-    force_new_cluster::restore_store(place.path(), &owner, member.clone(), &mut copy.into_iter())
-        .unwrap();
+    force_new_cluster::restore_store(
+        scratch.path(),
+        &owner,
+        member.clone(),
+        &mut copy.into_iter(),
+    )
+    .unwrap();
     let again =
-        force_new_cluster::restore_store(place.path(), &owner, member, &mut std::iter::empty());
+        force_new_cluster::restore_store(scratch.path(), &owner, member, &mut std::iter::empty());
     assert_eq!(again.unwrap_err().kind(), io::ErrorKind::AlreadyExists);
-    let mut config = ReplicaConfig::single(7, place.path());
+    let mut config = ReplicaConfig::single(7, scratch.path());
     config.member = true;
     let replica = Replica::open(config).await.unwrap();
     assert_recovered(&replica, &expected, last_revision).await;

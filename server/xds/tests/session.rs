@@ -31,7 +31,7 @@ fn world(clusters: &[&str]) -> World {
 fn client_receives_exactly_what_it_needs() {
     for protocol in BOTH {
         let mut world = world(&["a", "b"]);
-        world.set_endpoints("nobody-asks", 1);
+        world.set_endpoints("unsubscribed", 1);
         let mut client = Client::new(protocol);
         client.connect();
         client.drain(&mut world);
@@ -60,7 +60,7 @@ fn only_what_changed_is_sent() {
     client.connect();
     client.drain(&mut world);
     world.set_endpoints("b", 2);
-    world.set_endpoints("nobody-asks", 2);
+    world.set_endpoints("unsubscribed", 2);
     let sent = client.drain(&mut world);
     assert_eq!(sent.len(), 1);
     assert_eq!((sent[0].kind, names(&sent[0])), (Kind::Endpoint, vec!["b"]));

@@ -179,7 +179,7 @@ async fn serve_http1(upstream: Upstream, stream: TcpStream) -> std::io::Result<(
             return Ok(());
         };
         let full = format!(
-            "HTTP/1.1 {status} Said\r\ncontent-length: {}\r\ncontent-type: text/plain\r\n\r\n{body}",
+            "HTTP/1.1 {status} Test\r\ncontent-length: {}\r\ncontent-type: text/plain\r\n\r\n{body}",
             body.len()
         );
         if end == BodyEnd::Complete {

@@ -73,11 +73,8 @@ fn other_cores() -> anyhow::Result<String> {
     Ok(format!("1-{}", cores - 1))
 }
 
-fn default_envoy() -> anyhow::Result<PathBuf> {
-    let home = std::env::var("HOME").context("HOME")?;
-    let peers =
-        std::env::var("TRIREME_PEERS").unwrap_or_else(|_| format!("{home}/.cache/trireme/peers"));
-    Ok(PathBuf::from(peers).join("envoy/bin/envoy"))
+fn default_envoy() -> PathBuf {
+    trireme_skip::peers().join("envoy/bin/envoy")
 }
 
 /// Results for one system.
@@ -98,7 +95,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     let upstream = peer::upstream(directory.path(), &others)?;
     let envoy = match &options.envoy {
         Some(envoy) => envoy.clone(),
-        None => default_envoy()?,
+        None => default_envoy(),
     };
     let proxy = match &options.proxy {
         Some(proxy) => proxy.clone(),

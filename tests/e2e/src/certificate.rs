@@ -22,7 +22,7 @@ impl TestCa {
     pub fn untrusted() -> Result<Self> {
         let key = KeyPair::generate()?;
         let mut parameters = CertificateParams::default();
-        parameters.distinguished_name = common_name("somebody else's authority");
+        parameters.distinguished_name = common_name("unrelated CA");
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate_pem = parameters.self_signed(&key)?.pem();
         Ok(Self {

@@ -18,16 +18,7 @@ pub struct Kubectl {
     cache: PathBuf,
 }
 
-/// Returns the directory into which `scripts/peers.sh` downloads third-party tools.
-pub fn peers() -> PathBuf {
-    std::env::var_os("TRIREME_PEERS").map_or_else(
-        || {
-            let home = std::env::var_os("HOME").unwrap_or_else(|| "/root".into());
-            PathBuf::from(home).join(".cache/trireme/peers")
-        },
-        PathBuf::from,
-    )
-}
+pub use trireme_skip::peers;
 
 impl Kubectl {
     pub fn new(version: &str, kubeconfig: &Path, scratch: &Path) -> Result<Self> {

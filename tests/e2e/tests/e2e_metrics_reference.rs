@@ -1,7 +1,7 @@
 //! Generates the tables of `docs/reference/metrics.md` from the metrics endpoints of a running cluster, and tests that
 //! the page is current.
 //!
-//! To update the page, run this test with `TRIREME_RECORD=1`. A description comes from the metric's `HELP` line. Like
+//! To update the page, run this test with `UPDATE_GOLDEN=1`. A description comes from the metric's `HELP` line. Like
 //! Envoy, the proxy exports no `HELP` lines, so the descriptions of its metrics are written by hand in the page and
 //! kept when it is regenerated.
 
@@ -126,13 +126,13 @@ fn metrics_reference_lists_what_a_cluster_exports() -> Result<()> {
     for (heading, metrics) in scrapes {
         generated = replace_table(&generated, heading, &table(&metrics, &stored)?)?;
     }
-    if std::env::var_os("TRIREME_RECORD").is_some() {
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&path, &generated)?;
         stored.clone_from(&generated);
     }
     ensure!(
         stored == generated,
-        "{PAGE} is out of date; run this test with TRIREME_RECORD=1. Expected:\n{generated}"
+        "{PAGE} is out of date; run this test with UPDATE_GOLDEN=1. Expected:\n{generated}"
     );
     let undescribed: Vec<&str> = stored.lines().filter(|row| row.ends_with("|  |")).collect();
     ensure!(

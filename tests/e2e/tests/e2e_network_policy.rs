@@ -101,7 +101,7 @@ spec: {spec}
         );
         kubectl.apply(&text)
     };
-    policy("nobody", "{podSelector: {}, policyTypes: [Ingress]}")?;
+    policy("deny-all", "{podSelector: {}, policyTypes: [Ingress]}")?;
     reach("with default deny", &[])?;
 
     // Allow traffic from pods that match a pod selector to a named port, and from a namespace that matches a namespace

@@ -196,12 +196,12 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
         "--data",
         restored,
         "--name",
-        "anew",
+        "restored",
     ];
     run_ok(&[&restore[..], &["--address", address]].concat())?;
     let again = run_expecting_failure(&[&restore[..], &["--address", address]].concat())?;
     ensure!(again.contains("is not empty"), "{again}");
-    let args = ["server", "--data", restored, "--name", "anew"].map(str::to_owned);
+    let args = ["server", "--data", restored, "--name", "restored"].map(str::to_owned);
     cluster.start_machine("server-1", &trireme()?, &args)?;
     let kubeconfig = Path::new(restored).join("kubeconfig");
     eventually("the restored server writes a kubeconfig", TIMEOUT, || {
@@ -441,7 +441,7 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
         let restored = data.join(name);
         let restored = text(&restored)?;
         let restore = ["backup", "restore", text(backup)?, "--data", restored];
-        let restore = [&restore[..], &["--name", "anew", "--address", address]].concat();
+        let restore = [&restore[..], &["--name", "restored", "--address", address]].concat();
         match key {
             None => run_ok(&restore)?,
             Some(key) => {
@@ -450,7 +450,7 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
                 run_ok(&[&restore[..], &["--secrets-key", text(key)?]].concat())?
             }
         };
-        let args = ["server", "--data", restored, "--name", "anew"].map(str::to_owned);
+        let args = ["server", "--data", restored, "--name", "restored"].map(str::to_owned);
         cluster.start_machine("server-1", &trireme()?, &args)?;
         let kubeconfig = Path::new(restored).join("kubeconfig");
         eventually("the restored Secret is readable", TIMEOUT, || {

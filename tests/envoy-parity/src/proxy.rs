@@ -40,14 +40,7 @@ pub fn envoy_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_ENVOY") {
         return Ok(PathBuf::from(path));
     }
-    let peers = std::env::var_os("TRIREME_PEERS").map_or_else(
-        || {
-            let home = std::env::var_os("HOME").unwrap_or_else(|| "/root".into());
-            PathBuf::from(home).join(".cache/trireme/peers")
-        },
-        PathBuf::from,
-    );
-    let binary = peers.join("envoy/bin/envoy");
+    let binary = trireme_skip::peers().join("envoy/bin/envoy");
     ensure!(
         binary.exists(),
         "{} is missing; run scripts/peers.sh to download it",

@@ -1,4 +1,4 @@
-//! Reports tests that cannot run because a prerequisite is missing.
+//! Finds the prerequisites of tests, and reports tests that cannot run because a prerequisite is missing.
 //!
 //! Rust's test harness has no way to skip a test at run time, and it hides the output of a test that passes. [`skip`]
 //! therefore writes a `SKIPPED` line directly to stderr, which bypasses the harness's output capture. `scripts/test.sh`
@@ -8,6 +8,8 @@
 
 use std::fmt::Display;
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 
 /// Reports the calling test, or the part of it that `reason` describes, as skipped. The caller must then return early.
 pub fn skip(reason: impl Display) {
@@ -15,6 +17,28 @@ pub fn skip(reason: impl Display) {
     let line = report(&program, std::thread::current().name(), &reason.to_string());
     // The harness captures `eprintln!`, but not direct writes.
     let _ = std::io::stderr().write_all(line.as_bytes());
+}
+
+/// Returns true if the process runs as root. Otherwise reports the calling test as skipped and returns false.
+#[must_use]
+pub fn require_root() -> bool {
+    // A process's directory in `/proc` is owned by its effective user.
+    let is_root = std::fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0);
+    if !is_root {
+        skip("requires root");
+    }
+    is_root
+}
+
+/// Returns the directory into which `scripts/peers.sh` downloads third-party tools.
+pub fn peers() -> PathBuf {
+    std::env::var_os("TRIREME_PEERS").map_or_else(
+        || {
+            let home = std::env::var_os("HOME").unwrap_or_else(|| "/root".into());
+            PathBuf::from(home).join(".cache/trireme/peers")
+        },
+        PathBuf::from,
+    )
 }
 
 /// Formats one `SKIPPED` line. The text starts with a newline, because the harness may already have printed `test NAME

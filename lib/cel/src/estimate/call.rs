@@ -330,9 +330,9 @@ fn replace_result_size(text: Range, old: Range, new: Range) -> Range {
     let (max, max_kept) = side(text.max, old.min, new.max <= old.min);
     let (min, min_kept) = side(text.min, old.max, old.max <= new.min);
     let count = Range { min, max };
-    let kept = Range {
+    let result_size = Range {
         min: min_kept,
         max: max_kept,
     };
-    count.times(new).plus(kept)
+    count.times(new).plus(result_size)
 }

@@ -95,7 +95,7 @@ async fn compaction_triggers_relist_and_delivers_diff() {
     cluster.change(|store| {
         store.put("kept", "u1", "");
         store.put("gone", "u2", "");
-        store.put("anew", "u3", "");
+        store.put("recreated", "u3", "");
     });
     let (_informer, mut changes) = Informer::start(
         cluster.client(),
@@ -106,8 +106,8 @@ async fn compaction_triggers_relist_and_delivers_diff() {
     cluster.servers[0].kill();
     let version = cluster.change(|store| {
         store.delete("gone");
-        store.delete("anew");
-        store.put("anew", "u4", "");
+        store.delete("recreated");
+        store.put("recreated", "u4", "");
         store.put("able", "u5", "");
         store.compacted = store.revision;
         store.revision
@@ -136,8 +136,8 @@ async fn compaction_triggers_relist_and_delivers_diff() {
     }
     // Unchanged objects produce no change, and the recreated object is first reported as deleted. Upserts arrive in
     // resource version order, not in list order.
-    assert_eq!(order, ["-gone", "-anew", "+anew", "+able"]);
-    assert_eq!(seen["anew"], "u4");
+    assert_eq!(order, ["-gone", "-recreated", "+recreated", "+able"]);
+    assert_eq!(seen["recreated"], "u4");
 }
 
 #[tokio::test]

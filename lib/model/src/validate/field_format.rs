@@ -14,46 +14,46 @@ pub enum FieldFormat {
     /// An optional string. Unless it is empty, it is validated by the given function.
     Name(fn(&str) -> Vec<String>),
     /// A string that is validated by the given function even if the string is empty.
-    Filled(fn(&str) -> Vec<String>),
+    RequiredName(fn(&str) -> Vec<String>),
     OneOf(&'static [&'static str]),
     /// An object that must have a non-empty string field with the given name.
-    With(&'static str),
+    RequiredField(&'static str),
     NotNegative,
     /// A list without duplicate items.
     Set,
     /// A list in which no two items have the same value for the given field.
     Keyed(&'static str),
     /// A value that is validated by a custom function.
-    By(fn(&Value, &str, &mut Errors)),
+    Custom(fn(&Value, &str, &mut Errors)),
 }
 
 impl FieldFormat {
     pub const LABEL: FieldFormat = FieldFormat::Name(name::label);
     pub const SUBDOMAIN: FieldFormat = FieldFormat::Name(name::subdomain);
-    pub const NON_EMPTY_SUBDOMAIN: FieldFormat = FieldFormat::Filled(name::subdomain);
-    pub const QUALIFIED: FieldFormat = FieldFormat::Filled(name::qualified);
+    pub const NON_EMPTY_SUBDOMAIN: FieldFormat = FieldFormat::RequiredName(name::subdomain);
+    pub const QUALIFIED: FieldFormat = FieldFormat::RequiredName(name::qualified);
     pub const SEGMENT: FieldFormat = FieldFormat::Name(name::path_segment);
     pub const LABEL_VALUE: FieldFormat = FieldFormat::Name(name::label_value);
     pub const ADDRESS: FieldFormat = FieldFormat::Name(name::address);
-    pub const LABELS: FieldFormat = FieldFormat::By(metadata::labels);
-    pub const ANNOTATIONS: FieldFormat = FieldFormat::By(metadata::annotations);
-    pub const RESOURCE_LIST: FieldFormat = FieldFormat::By(resources::list);
-    pub const CLAIM: FieldFormat = FieldFormat::By(claim::spec);
+    pub const LABELS: FieldFormat = FieldFormat::Custom(metadata::labels);
+    pub const ANNOTATIONS: FieldFormat = FieldFormat::Custom(metadata::annotations);
+    pub const RESOURCE_LIST: FieldFormat = FieldFormat::Custom(resources::list);
+    pub const CLAIM: FieldFormat = FieldFormat::Custom(claim::spec);
     /// A list of `metav1.Condition`.
-    pub const CONDITIONS: FieldFormat = FieldFormat::By(conditions);
+    pub const CONDITIONS: FieldFormat = FieldFormat::Custom(conditions);
 
     pub(crate) fn check(self, value: &Value, path: &str, errors: &mut Errors) {
         let string = value.as_str().unwrap_or_default();
         match self {
             FieldFormat::Name(_) if string.is_empty() => {}
-            FieldFormat::Name(problems) | FieldFormat::Filled(problems) => {
+            FieldFormat::Name(problems) | FieldFormat::RequiredName(problems) => {
                 let problems = problems(string).into_iter();
                 errors.extend(problems.map(|message| FieldError::invalid(path, string, message)));
             }
             FieldFormat::OneOf(supported) if !supported.contains(&string) => {
                 errors.push(FieldError::not_supported(path, string, supported));
             }
-            FieldFormat::With(field) if text(value, field).is_empty() => {
+            FieldFormat::RequiredField(field) if text(value, field).is_empty() => {
                 errors.push(FieldError::required(format!("{path}.{field}"), ""));
             }
             FieldFormat::NotNegative if value.as_i64().is_some_and(|number| number < 0) => {
@@ -65,8 +65,8 @@ impl FieldFormat {
                 let keys = items(value).iter().map(|item| &item[field]);
                 check_duplicates(keys, path, &format!(".{field}"), errors);
             }
-            FieldFormat::By(check) => check(value, path, errors),
-            FieldFormat::OneOf(_) | FieldFormat::With(_) | FieldFormat::NotNegative => {}
+            FieldFormat::Custom(check) => check(value, path, errors),
+            FieldFormat::OneOf(_) | FieldFormat::RequiredField(_) | FieldFormat::NotNegative => {}
         }
     }
 
@@ -107,7 +107,7 @@ fn conditions(list: &Value, path: &str, errors: &mut Errors) {
             errors,
         );
         for field in ["lastTransitionTime", "reason"] {
-            FieldFormat::With(field).check(condition, &path, errors);
+            FieldFormat::RequiredField(field).check(condition, &path, errors);
         }
         let generation = [("observedGeneration", FieldFormat::NotNegative)];
         check(&generation, condition, &path, errors);

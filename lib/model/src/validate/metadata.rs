@@ -132,7 +132,7 @@ fn contents(kind: &Kind, object: &Value, errors: &mut Errors) {
     };
     for (index, finalizer) in finalizers.iter().enumerate() {
         let path = format!("metadata.finalizers[{index}]");
-        FieldFormat::Filled(name::finalizer).check(finalizer, &path, errors);
+        FieldFormat::RequiredName(name::finalizer).check(finalizer, &path, errors);
     }
     owners(&metadata["ownerReferences"], errors);
 }

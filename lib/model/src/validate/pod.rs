@@ -12,7 +12,7 @@ use crate::status::FieldError;
 
 const POLICY: FieldFormat = FieldFormat::OneOf(&["Honor", "Ignore"]);
 const FIELD_FORMATS: FieldFormats = &[
-    ("os", FieldFormat::With("name")),
+    ("os", FieldFormat::RequiredField("name")),
     ("os.name", FieldFormat::OneOf(&["linux", "windows"])),
     (
         "preemptionPolicy",
@@ -21,13 +21,13 @@ const FIELD_FORMATS: FieldFormats = &[
     ("runtimeClassName", FieldFormat::NON_EMPTY_SUBDOMAIN),
     (
         "dnsConfig.searches[]",
-        FieldFormat::Filled(name::search_domain),
+        FieldFormat::RequiredName(name::search_domain),
     ),
     ("topologySpreadConstraints[].nodeAffinityPolicy", POLICY),
     ("topologySpreadConstraints[].nodeTaintsPolicy", POLICY),
     (
         "volumes[].csi.nodePublishSecretRef",
-        FieldFormat::With("name"),
+        FieldFormat::RequiredField("name"),
     ),
     (
         "volumes[].csi.nodePublishSecretRef.name",

@@ -6,7 +6,7 @@ use super::{Errors, FieldFormat, FieldFormats, container, field_format, items, n
 use crate::status::FieldError;
 
 pub const FIELD_FORMATS: FieldFormats = &[
-    ("status.conditions[]", FieldFormat::With("type")),
+    ("status.conditions[]", FieldFormat::RequiredField("type")),
     (
         "status.conditions[].type",
         FieldFormat::Name(name::qualified),
@@ -19,22 +19,22 @@ pub const FIELD_FORMATS: FieldFormats = &[
     ("status.nominatedNodeName", FieldFormat::SUBDOMAIN),
     ("status.podIP", FieldFormat::ADDRESS),
     ("status.podIPs", FieldFormat::Set),
-    ("status.podIPs[]", FieldFormat::With("ip")),
+    ("status.podIPs[]", FieldFormat::RequiredField("ip")),
     ("status.podIPs[].ip", FieldFormat::ADDRESS),
     ("status.hostIPs", FieldFormat::Set),
-    ("status.hostIPs[]", FieldFormat::With("ip")),
+    ("status.hostIPs[]", FieldFormat::RequiredField("ip")),
     ("status.hostIPs[].ip", FieldFormat::ADDRESS),
     (
         "status.initContainerStatuses[].user.linux",
-        FieldFormat::By(user),
+        FieldFormat::Custom(user),
     ),
     (
         "status.containerStatuses[].user.linux",
-        FieldFormat::By(user),
+        FieldFormat::Custom(user),
     ),
     (
         "status.ephemeralContainerStatuses[].user.linux",
-        FieldFormat::By(user),
+        FieldFormat::Custom(user),
     ),
     ("status.resourceClaimStatuses", FieldFormat::Keyed("name")),
 ];

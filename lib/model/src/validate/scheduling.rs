@@ -107,7 +107,7 @@ pub fn node_selector(selector: &Value, path: &str, errors: &mut Errors) {
         ("matchExpressions[].values[]", FieldFormat::LABEL_VALUE),
         (
             "matchFields[].values[]",
-            FieldFormat::Filled(name::subdomain),
+            FieldFormat::RequiredName(name::subdomain),
         ),
     ];
     for (index, term) in terms.iter().enumerate() {

@@ -73,8 +73,8 @@ impl TokenAuthorizer {
         };
         let subresources = required_subresources(path);
         let (Some(first), true) = (subresources.first(), method == Method::GET) else {
-            let why = "Forbidden: this endpoint requires an API server or administrator client certificate";
-            return Err(text(StatusCode::FORBIDDEN, why));
+            let denial = "Forbidden: this endpoint requires an API server or administrator client certificate";
+            return Err(text(StatusCode::FORBIDDEN, denial));
         };
         let key = (token.to_owned(), *first);
         let cached = self.cache().get(&key).cloned();
@@ -99,7 +99,7 @@ impl TokenAuthorizer {
         match decision {
             Decision::Allowed => Ok(()),
             Decision::Unauthenticated => Err(text(StatusCode::UNAUTHORIZED, "Unauthorized")),
-            Decision::Forbidden(why) => Err(text(StatusCode::FORBIDDEN, why)),
+            Decision::Forbidden(denial) => Err(text(StatusCode::FORBIDDEN, denial)),
         }
     }
 }

@@ -219,8 +219,7 @@ mod tests {
     #[test]
     fn no_file_is_deleted_through_a_mount() {
         use nix::mount::{MsFlags, mount, umount};
-        if !nix::unistd::geteuid().is_root() {
-            trireme_skip::skip("mounting requires root");
+        if !trireme_skip::require_root() {
             return;
         }
         let root = tempfile::tempdir().unwrap();

@@ -310,9 +310,9 @@ async fn replaced_pod_does_not_restart_after_power_loss() {
     }
     fixture.api.delete(kinds::POD, "default", "replaced", 30);
     fixture.start();
-    let gone = |pod: Option<&Value>| pod.is_none();
+    let is_deleted = |pod: Option<&Value>| pod.is_none();
     let api = &fixture.api;
-    api.wait("deleted", kinds::POD, "default", "replaced", gone)
+    api.wait("deleted", kinds::POD, "default", "replaced", is_deleted)
         .await;
     assert_eq!(start_count("replaced"), 1);
     let again = async {
@@ -458,7 +458,7 @@ async fn restarted_agent_catches_up() {
 
 async fn network_policies_survive_agent_restart() {
     let mut fixture = Fixture::new().await;
-    let policy = json!({"metadata": {"name": "nobody", "namespace": "default"},
+    let policy = json!({"metadata": {"name": "deny-all", "namespace": "default"},
         "spec": {"podSelector": {}, "policyTypes": ["Ingress"]}});
     fixture.api.put(kinds::NETWORK_POLICY, policy);
     let one =
@@ -482,7 +482,7 @@ async fn network_policies_survive_agent_restart() {
     assert!(!log.contains("yes"), "{log}");
     fixture
         .api
-        .delete(kinds::NETWORK_POLICY, "default", "nobody", 0);
+        .delete(kinds::NETWORK_POLICY, "default", "deny-all", 0);
     fixture.log_with("caller", "app", "yes\n").await;
     fixture.finish().await;
 }

@@ -49,8 +49,7 @@ fn main() -> ExitCode {
         }
         _ => {}
     }
-    if !nix::unistd::geteuid().is_root() {
-        trireme_skip::skip("running containers requires root");
+    if !trireme_skip::require_root() {
         return ExitCode::SUCCESS;
     }
     enter_namespaces();

@@ -205,9 +205,9 @@ async fn driver_failure_is_reported_and_retried() {
     wait_for_event(&csi.fixture, "FailedMount", expected).await;
     csi.clear_fault("NodeStageVolume");
     csi.fixture.running("web").await;
-    csi.inject_fault("NodeUnpublishVolume", "somebody is in it");
+    csi.inject_fault("NodeUnpublishVolume", "target is busy");
     csi.fixture.api.delete(kinds::POD, "default", "web", 1);
-    wait_for_event(&csi.fixture, "FailedUnmount", "somebody is in it").await;
+    wait_for_event(&csi.fixture, "FailedUnmount", "target is busy").await;
     // The pod is not deleted until its volume is unmounted.
     assert!(csi.fixture.api.get(kinds::POD, "default", "web").is_some());
     csi.clear_fault("NodeUnpublishVolume");

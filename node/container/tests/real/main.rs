@@ -26,9 +26,7 @@ fn main() -> ExitCode {
         Some("agent") => return adoption::agent(&args[2..]),
         _ => {}
     }
-    // SAFETY: `geteuid` has no preconditions.
-    if unsafe { libc::geteuid() } != 0 {
-        trireme_skip::skip("running containers requires root");
+    if !trireme_skip::require_root() {
         return ExitCode::SUCCESS;
     }
     let filter = args.iter().skip(1).find(|a| !a.starts_with('-'));

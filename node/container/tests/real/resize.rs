@@ -106,13 +106,13 @@ async fn resize_requires_running_container() {
         matches!(exited, Err(ContainerError::NotRunning { .. })),
         "{exited:?}"
     );
-    let unknown = fixture.runtime.resize("nobody", &limits(64, 1));
+    let unknown = fixture.runtime.resize("missing", &limits(64, 1));
     assert!(
         matches!(unknown, Err(ContainerError::NotFound { .. })),
         "{unknown:?}"
     );
     assert_eq!(
-        fixture.runtime.sandbox_limits("nobody").expect("read"),
+        fixture.runtime.sandbox_limits("missing").expect("read"),
         None
     );
     fixture.finish().await;

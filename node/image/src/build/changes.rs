@@ -138,8 +138,8 @@ mod tests {
 
     #[test]
     fn diff_excludes_mount_points_and_unchanged_directories() {
-        if !rustix::process::geteuid().is_root() {
-            return trireme_skip::skip("requires root");
+        if !trireme_skip::require_root() {
+            return;
         }
         let scratch = tempfile::tempdir().expect("directory");
         let [base, upper] = ["base", "upper"].map(|name| scratch.path().join(name));

@@ -273,8 +273,8 @@ mod tests {
     /// Unpacking a layer and packing it again yields the same layer.
     #[test]
     fn pack_and_unpack_round_trip() {
-        if !rustix::process::geteuid().is_root() {
-            return trireme_skip::skip("requires root");
+        if !trireme_skip::require_root() {
+            return;
         }
         let scratch = tempfile::tempdir().expect("directory");
         let plain = |content| Entry {

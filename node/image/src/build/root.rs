@@ -242,8 +242,8 @@ mod tests {
 
     #[test]
     fn merged_layers_match_overlayfs() {
-        if !rustix::process::geteuid().is_root() {
-            return trireme_skip::skip("requires root");
+        if !trireme_skip::require_root() {
+            return;
         }
         let scratch = tempfile::tempdir().expect("directory");
         let [base, middle, top] = ["base", "middle", "top"].map(|name| scratch.path().join(name));
@@ -271,10 +271,10 @@ mod tests {
             .expect("look")
             .expect("there");
         assert_eq!(found.host_path, top.join("etc/b"));
-        for gone in ["etc/a", "old/c", "lib2/x"] {
+        for removed in ["etc/a", "old/c", "lib2/x"] {
             assert!(
-                root.lookup(Path::new(gone)).expect("look").is_none(),
-                "{gone}"
+                root.lookup(Path::new(removed)).expect("look").is_none(),
+                "{removed}"
             );
         }
         let resolved = |path: &str| root.resolve(Path::new(path)).expect("resolved").path;

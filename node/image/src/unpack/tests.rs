@@ -58,17 +58,11 @@ impl Layer {
     }
 }
 
-fn is_root() -> bool {
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        trireme_skip::skip("unpacking image layers requires root");
-    }
-    root
-}
+use trireme_skip::require_root;
 
 #[test]
 fn file_metadata_is_preserved() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let root = tempfile::tempdir().expect("directory");
@@ -135,7 +129,7 @@ fn file_metadata_is_preserved() {
 
 #[test]
 fn whiteouts_use_overlayfs_format() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let root = tempfile::tempdir().expect("directory");
@@ -169,7 +163,7 @@ fn whiteouts_use_overlayfs_format() {
 
 #[test]
 fn later_entries_replace_earlier_ones() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let root = tempfile::tempdir().expect("directory");
@@ -190,7 +184,7 @@ fn later_entries_replace_earlier_ones() {
 /// No archive can modify files outside its target directory.
 #[test]
 fn nothing_is_written_outside() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     type Attack = fn(&mut Layer, &str);
@@ -295,7 +289,7 @@ fn nothing_is_written_outside() {
 
 #[test]
 fn overlay_xattrs_are_ignored() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let root = tempfile::tempdir().expect("directory");

@@ -292,8 +292,8 @@ proptest! {
                 }
                 Step::Pass { seconds } => now += SignedDuration::from_secs(seconds),
                 Step::Restart => {
-                    let kept = serde_json::to_string(&runtime).unwrap();
-                    runtime = serde_json::from_str(&kept).unwrap();
+                    let serialized = serde_json::to_string(&runtime).unwrap();
+                    runtime = serde_json::from_str(&serialized).unwrap();
                     // The actions in progress are lost when the agent is killed.
                     truth.in_flight.clear();
                     let live = truth.live.clone();
@@ -317,9 +317,9 @@ proptest! {
                     let asks = json!({"requests": {"cpu": format!("{milli}m")}});
                     let containers = &mut pod.spec.as_mut().unwrap().containers;
                     containers[0].resources = serde_json::from_value(asks).unwrap();
-                    if let Some(wish) = resize::pending_request(&pod, &runtime) {
-                        let wish = Box::new(wish);
-                        runtime.observe(&pod, Report::ResizeEvaluated { requested: wish, generation: None, rejection: None }, now);
+                    if let Some(desired) = resize::pending_request(&pod, &runtime) {
+                        let desired = Box::new(desired);
+                        runtime.observe(&pod, Report::ResizeEvaluated { requested: desired, generation: None, rejection: None }, now);
                     }
                 }
             }

@@ -20,14 +20,7 @@ pub fn ip(text: &str) -> Ipv4Addr {
     text.parse().unwrap()
 }
 
-/// Returns true if running as root. Otherwise prints that the test is skipped.
-pub fn is_root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        trireme_skip::skip("creating network namespaces requires root");
-    }
-    root
-}
+pub use trireme_skip::require_root;
 
 pub struct Lab {
     directory: tempfile::TempDir,

@@ -227,7 +227,7 @@ proptest! {
             for _ in 0..150 {
                 random_event(&mut driver, &setting);
             }
-            let told: Vec<_> = driver
+            let actions: Vec<_> = driver
                 .requests
                 .iter()
                 .map(|request| {
@@ -239,7 +239,7 @@ proptest! {
                 })
                 .collect();
             driver.close();
-            told
+            actions
         };
         prop_assert_eq!(run(), run());
     }

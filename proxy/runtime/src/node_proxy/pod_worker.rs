@@ -210,9 +210,8 @@ mod tests {
 
     #[test]
     fn chroot_affects_only_the_pod_thread() {
-        // SAFETY: `geteuid` takes no arguments.
-        if unsafe { libc::geteuid() } != 0 {
-            return trireme_skip::skip("requires root");
+        if !trireme_skip::require_root() {
+            return;
         }
         let directory = tempfile::tempdir().unwrap();
         let (root, key) = (directory.path().join("root"), directory.path().join("key"));

@@ -207,15 +207,15 @@ proptest! {
                 let headers = map(list);
                 let mut request = http::Request::get("http://shop/headers").body(()).expect("request");
                 *request.headers_mut() = headers.clone();
-                let (answer, _) = sender.send_request(request, true).expect("sent");
-                let mut answer = answer.await.expect("response");
-                answer.headers_mut().remove("content-length");
-                assert_eq!(answer.headers(), &headers);
+                let (reply, _) = sender.send_request(request, true).expect("sent");
+                let mut reply = reply.await.expect("response");
+                reply.headers_mut().remove("content-length");
+                assert_eq!(reply.headers(), &headers);
                 let mut head = get_request("/");
                 head.headers = (&headers).into();
                 let sending = ours.send(&head, false, None, Body::Empty).map_err(drop).expect("open");
-                let answer = sending.await.expect("response");
-                assert_eq!(HeaderMap::from(answer.headers), headers);
+                let reply = sending.await.expect("response");
+                assert_eq!(HeaderMap::from(reply.headers), headers);
             }
         });
     }

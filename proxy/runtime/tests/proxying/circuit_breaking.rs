@@ -52,11 +52,11 @@ fn requests_beyond_connection_and_pending_limits_overflow() {
             tokio::task::yield_now().await;
         }
         let mut third = Client::connect(proxy.address).await;
-        let refused = third.request(request).await;
+        let rejected = third.request(request).await;
         assert_eq!(
-            (refused.status, refused.header("x-envoy-overloaded")),
+            (rejected.status, rejected.header("x-envoy-overloaded")),
             (503, Some("true")),
-            "{refused:?}"
+            "{rejected:?}"
         );
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_pending_overflow"), 1);
         gate.notify_one();

@@ -74,7 +74,7 @@ impl Mesh {
             certificate_chain: inline(certificate.pem()),
             ..Default::default()
         };
-        let believed = tls::CertificateValidationContext {
+        let validation = tls::CertificateValidationContext {
             trusted_ca: inline(self.ca.pem()),
             ..Default::default()
         };
@@ -85,7 +85,7 @@ impl Mesh {
             ),
             (
                 ROOT_CA_SECRET,
-                tls::secret::Type::ValidationContext(believed),
+                tls::secret::Type::ValidationContext(validation),
             ),
         ];
         let secrets = secrets.map(|(name, content)| {

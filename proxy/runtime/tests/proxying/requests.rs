@@ -207,8 +207,8 @@ fn upgrades_become_tunnels() {
             .expect("echo");
         assert_eq!(&buffer[..4], b"ping");
         assert!(back.requests.borrow()[0].contains("upgrade: websocket"));
-        let refused = get(proxy.address, "/").await;
-        assert_eq!(refused.status, 101);
+        let rejected = get(proxy.address, "/").await;
+        assert_eq!(rejected.status, 101);
     });
 }
 

@@ -27,21 +27,21 @@ const MAX_WINDOW_BYTES: u32 = 0x7fff_ffff;
 pub(super) fn manager(
     message: &proto::HttpConnectionManager,
 ) -> ParseResult<HttpConnectionManager> {
-    use proto::http_connection_manager as of;
+    use proto::http_connection_manager as hcm;
     reject_unsupported_fields(message)?;
     let routes = match &message.route_specifier {
-        Some(of::RouteSpecifier::Rds(rds)) if !rds.route_config_name.is_empty() => {
+        Some(hcm::RouteSpecifier::Rds(rds)) if !rds.route_config_name.is_empty() => {
             RouteSource::Rds(rds.route_config_name.as_str().into())
         }
-        Some(of::RouteSpecifier::Rds(_)) => {
+        Some(hcm::RouteSpecifier::Rds(_)) => {
             return Err(invalid_field("rds.route_config_name", "must not be empty"));
         }
-        Some(of::RouteSpecifier::RouteConfig(routes)) => RouteSource::Inline(Arc::new(
+        Some(hcm::RouteSpecifier::RouteConfig(routes)) => RouteSource::Inline(Arc::new(
             route::configuration(routes)
                 .at("route_config")
                 .caused_by(routes.metadata.as_ref())?,
         )),
-        Some(of::RouteSpecifier::ScopedRoutes(_)) => {
+        Some(hcm::RouteSpecifier::ScopedRoutes(_)) => {
             return Err(invalid_field(
                 "scoped_routes",
                 "is not supported by this proxy",
@@ -55,11 +55,11 @@ pub(super) fn manager(
         }
     };
     let mut manager = HttpConnectionManager::new(&message.stat_prefix, routes);
-    manager.codec = match of::CodecType::try_from(message.codec_type) {
-        Ok(of::CodecType::Auto) => Codec::Auto,
-        Ok(of::CodecType::Http1) => Codec::Http1,
-        Ok(of::CodecType::Http2) => Codec::Http2,
-        Ok(of::CodecType::Http3) | Err(_) => {
+    manager.codec = match hcm::CodecType::try_from(message.codec_type) {
+        Ok(hcm::CodecType::Auto) => Codec::Auto,
+        Ok(hcm::CodecType::Http1) => Codec::Http1,
+        Ok(hcm::CodecType::Http2) => Codec::Http2,
+        Ok(hcm::CodecType::Http3) | Err(_) => {
             return Err(invalid_field(
                 "codec_type",
                 "HTTP/3 is not supported by this proxy",
@@ -175,15 +175,15 @@ fn headers(
     message: &proto::HttpConnectionManager,
     manager: &mut HttpConnectionManager,
 ) -> ParseResult<()> {
-    use proto::http_connection_manager as of;
+    use proto::http_connection_manager as hcm;
     if !message.server_name.is_empty() {
         manager.server_name = message.server_name.as_str().into();
     }
     let transformation = message.server_header_transformation;
-    manager.server_header = match of::ServerHeaderTransformation::try_from(transformation) {
-        Ok(of::ServerHeaderTransformation::Overwrite) => ServerHeader::Overwrite,
-        Ok(of::ServerHeaderTransformation::AppendIfAbsent) => ServerHeader::AppendIfAbsent,
-        Ok(of::ServerHeaderTransformation::PassThrough) => ServerHeader::PassThrough,
+    manager.server_header = match hcm::ServerHeaderTransformation::try_from(transformation) {
+        Ok(hcm::ServerHeaderTransformation::Overwrite) => ServerHeader::Overwrite,
+        Ok(hcm::ServerHeaderTransformation::AppendIfAbsent) => ServerHeader::AppendIfAbsent,
+        Ok(hcm::ServerHeaderTransformation::PassThrough) => ServerHeader::PassThrough,
         Err(_) => {
             return Err(invalid_field(
                 "server_header_transformation",
@@ -201,12 +201,14 @@ fn headers(
         manager.internal_addresses = each("cidr_ranges", &internal.cidr_ranges, cidr).at(field)?;
     }
     let details = message.forward_client_cert_details;
-    manager.forward_client_cert = match of::ForwardClientCertDetails::try_from(details) {
-        Ok(of::ForwardClientCertDetails::Sanitize) => ForwardClientCert::Sanitize,
-        Ok(of::ForwardClientCertDetails::ForwardOnly) => ForwardClientCert::ForwardOnly,
-        Ok(of::ForwardClientCertDetails::AppendForward) => ForwardClientCert::AppendForward,
-        Ok(of::ForwardClientCertDetails::SanitizeSet) => ForwardClientCert::SanitizeSet,
-        Ok(of::ForwardClientCertDetails::AlwaysForwardOnly) => ForwardClientCert::AlwaysForwardOnly,
+    manager.forward_client_cert = match hcm::ForwardClientCertDetails::try_from(details) {
+        Ok(hcm::ForwardClientCertDetails::Sanitize) => ForwardClientCert::Sanitize,
+        Ok(hcm::ForwardClientCertDetails::ForwardOnly) => ForwardClientCert::ForwardOnly,
+        Ok(hcm::ForwardClientCertDetails::AppendForward) => ForwardClientCert::AppendForward,
+        Ok(hcm::ForwardClientCertDetails::SanitizeSet) => ForwardClientCert::SanitizeSet,
+        Ok(hcm::ForwardClientCertDetails::AlwaysForwardOnly) => {
+            ForwardClientCert::AlwaysForwardOnly
+        }
         Err(_) => {
             return Err(invalid_field(
                 "forward_client_cert_details",
@@ -232,16 +234,16 @@ fn headers(
     manager.normalize_path = flag(message.normalize_path.as_ref(), false);
     manager.merge_slashes = message.merge_slashes;
     let action = message.path_with_escaped_slashes_action;
-    manager.escaped_slashes = match of::PathWithEscapedSlashesAction::try_from(action) {
+    manager.escaped_slashes = match hcm::PathWithEscapedSlashesAction::try_from(action) {
         Ok(
-            of::PathWithEscapedSlashesAction::ImplementationSpecificDefault
-            | of::PathWithEscapedSlashesAction::KeepUnchanged,
+            hcm::PathWithEscapedSlashesAction::ImplementationSpecificDefault
+            | hcm::PathWithEscapedSlashesAction::KeepUnchanged,
         ) => EscapedSlashes::Keep,
-        Ok(of::PathWithEscapedSlashesAction::RejectRequest) => EscapedSlashes::Reject,
-        Ok(of::PathWithEscapedSlashesAction::UnescapeAndRedirect) => {
+        Ok(hcm::PathWithEscapedSlashesAction::RejectRequest) => EscapedSlashes::Reject,
+        Ok(hcm::PathWithEscapedSlashesAction::UnescapeAndRedirect) => {
             EscapedSlashes::UnescapeAndRedirect
         }
-        Ok(of::PathWithEscapedSlashesAction::UnescapeAndForward) => {
+        Ok(hcm::PathWithEscapedSlashesAction::UnescapeAndForward) => {
             EscapedSlashes::UnescapeAndForward
         }
         Err(_) => {
@@ -253,7 +255,7 @@ fn headers(
     };
     let any = matches!(
         message.strip_port_mode,
-        Some(of::StripPortMode::StripAnyHostPort(true))
+        Some(hcm::StripPortMode::StripAnyHostPort(true))
     );
     manager.strip_port = match (any, message.strip_matching_host_port) {
         (true, true) => {

@@ -12,7 +12,7 @@ use super::cluster::original_dst;
 use super::error::{ErrorContext, ParseResult, invalid_field, reason, unsupported};
 use super::value::{flag, number, percent, positive, struct_labels};
 use crate::pb::envoy::config::cluster::v3 as proto;
-use crate::pb::envoy::config::cluster::v3::cluster as of;
+use crate::pb::envoy::config::cluster::v3::cluster as cluster_proto;
 use crate::pb::envoy::config::core::v3 as core;
 use crate::pb::envoy::extensions::load_balancing_policies as policies;
 use crate::pb::envoy::extensions::load_balancing_policies::common::v3 as common;
@@ -38,18 +38,18 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Pars
         return extension(policy, cluster).at("load_balancing_policy");
     }
     let config = message.lb_config.as_ref();
-    cluster.lb = match of::LbPolicy::try_from(message.lb_policy) {
-        Ok(of::LbPolicy::RoundRobin) => LbPolicy::RoundRobin {
+    cluster.lb = match cluster_proto::LbPolicy::try_from(message.lb_policy) {
+        Ok(cluster_proto::LbPolicy::RoundRobin) => LbPolicy::RoundRobin {
             slow_start: match config {
-                Some(of::LbConfig::RoundRobinLbConfig(config)) => {
+                Some(cluster_proto::LbConfig::RoundRobinLbConfig(config)) => {
                     legacy_slow_start(config.slow_start_config.as_ref())
                         .at("round_robin_lb_config")?
                 }
                 _ => None,
             },
         },
-        Ok(of::LbPolicy::LeastRequest) => LbPolicy::LeastRequest(match config {
-            Some(of::LbConfig::LeastRequestLbConfig(config)) => least_request(
+        Ok(cluster_proto::LbPolicy::LeastRequest) => LbPolicy::LeastRequest(match config {
+            Some(cluster_proto::LbConfig::LeastRequestLbConfig(config)) => least_request(
                 number(config.choice_count.as_ref()),
                 config.active_request_bias.as_ref(),
                 legacy_slow_start(config.slow_start_config.as_ref())?,
@@ -58,24 +58,25 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Pars
             .at("least_request_lb_config")?,
             _ => LeastRequest::default(),
         }),
-        Ok(of::LbPolicy::Random) => LbPolicy::Random,
-        Ok(of::LbPolicy::RingHash) => LbPolicy::RingHash(match config {
-            Some(of::LbConfig::RingHashLbConfig(config)) => ring(
+        Ok(cluster_proto::LbPolicy::Random) => LbPolicy::Random,
+        Ok(cluster_proto::LbPolicy::RingHash) => LbPolicy::RingHash(match config {
+            Some(cluster_proto::LbConfig::RingHashLbConfig(config)) => ring(
                 config.minimum_ring_size.as_ref(),
                 config.maximum_ring_size.as_ref(),
-                config.hash_function == of::ring_hash_lb_config::HashFunction::MurmurHash2 as i32,
+                config.hash_function
+                    == cluster_proto::ring_hash_lb_config::HashFunction::MurmurHash2 as i32,
             )
             .at("ring_hash_lb_config")?,
             _ => RingHash::default(),
         }),
-        Ok(of::LbPolicy::Maglev) => LbPolicy::Maglev(match config {
-            Some(of::LbConfig::MaglevLbConfig(config)) => {
+        Ok(cluster_proto::LbPolicy::Maglev) => LbPolicy::Maglev(match config {
+            Some(cluster_proto::LbConfig::MaglevLbConfig(config)) => {
                 maglev(config.table_size.as_ref()).at("maglev_lb_config")?
             }
             _ => Maglev::default(),
         }),
-        Ok(of::LbPolicy::ClusterProvided) => LbPolicy::ClusterProvided,
-        Ok(of::LbPolicy::LoadBalancingPolicyConfig) => {
+        Ok(cluster_proto::LbPolicy::ClusterProvided) => LbPolicy::ClusterProvided,
+        Ok(cluster_proto::LbPolicy::LoadBalancingPolicyConfig) => {
             return Err(invalid_field("load_balancing_policy", "is required"));
         }
         Err(_) => {
@@ -85,7 +86,7 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Pars
             ));
         }
     };
-    if let Some(of::LbConfig::OriginalDstLbConfig(config)) = config {
+    if let Some(cluster_proto::LbConfig::OriginalDstLbConfig(config)) = config {
         original_dst(config, cluster).at("original_dst_lb_config")?;
     }
     check_provided(cluster)
@@ -124,7 +125,9 @@ fn slow_start(
     }))
 }
 
-fn legacy_slow_start(config: Option<&of::SlowStartConfig>) -> ParseResult<Option<SlowStart>> {
+fn legacy_slow_start(
+    config: Option<&cluster_proto::SlowStartConfig>,
+) -> ParseResult<Option<SlowStart>> {
     match config {
         Some(config) => slow_start(
             config.slow_start_window.as_ref(),
@@ -218,8 +221,8 @@ fn maglev(size: Option<&UInt64Value>) -> ParseResult<Maglev> {
     Ok(Maglev { table_size })
 }
 
-fn common_lb(config: &of::CommonLbConfig) -> ParseResult<CommonLb> {
-    use of::common_lb_config::LocalityConfigSpecifier;
+fn common_lb(config: &cluster_proto::CommonLbConfig) -> ParseResult<CommonLb> {
+    use cluster_proto::common_lb_config::LocalityConfigSpecifier;
     let mut out = CommonLb::default();
     let panic = percent(
         "healthy_panic_threshold",
@@ -257,9 +260,9 @@ fn common_lb(config: &of::CommonLbConfig) -> ParseResult<CommonLb> {
     Ok(out)
 }
 
-fn subsets(config: &of::LbSubsetConfig) -> ParseResult<SubsetLb> {
-    use of::lb_subset_config::LbSubsetFallbackPolicy;
-    use of::lb_subset_config::lb_subset_selector::LbSubsetSelectorFallbackPolicy as Selector;
+fn subsets(config: &cluster_proto::LbSubsetConfig) -> ParseResult<SubsetLb> {
+    use cluster_proto::lb_subset_config::LbSubsetFallbackPolicy;
+    use cluster_proto::lb_subset_config::lb_subset_selector::LbSubsetSelectorFallbackPolicy as Selector;
     unsupported(config.list_as_any, "list_as_any")?;
     unsupported(
         config.metadata_fallback_policy != 0,

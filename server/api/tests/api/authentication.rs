@@ -37,7 +37,7 @@ fn request(name: &str, group: &str) -> Value {
     let pem = parameters.serialize_request(&key).unwrap().pem().unwrap();
     json!({"metadata": {"name": name}, "spec": {
         "request": STANDARD.encode(pem), "signerName": "kubernetes.io/kube-apiserver-client",
-        "usages": ["client auth"], "username": "somebody else"}})
+        "usages": ["client auth"], "username": "another user"}})
 }
 
 async fn grant(cluster: &Cluster, user: &str, rules: Value) {
@@ -268,11 +268,11 @@ async fn issuer() -> Issuer {
                 continue;
             };
             let service = hyper::service::service_fn(|request: Request<Incoming>| {
-                let answer = match request.uri().path() {
+                let document = match request.uri().path() {
                     "/keys" => json!({"keys": *shown.lock().unwrap()}),
                     _ => json!({"issuer": denied, "jwks_uri": format!("{denied}/keys")}),
                 };
-                let body = Full::new(Bytes::from(answer.to_string()));
+                let body = Full::new(Bytes::from(document.to_string()));
                 async move { Ok::<_, Infallible>(Response::new(body)) }
             });
             let connection = hyper::server::conn::http1::Builder::new();

@@ -90,9 +90,9 @@ async fn protobuf_only_client_gets_protobuf() {
         (format!("{CONFIG_MAPS}/a"), "ConfigMap"),
         (CONFIG_MAPS.to_owned(), "ConfigMapList"),
     ] {
-        let answer = cluster.raw(Some(admin()), request(&path)).await;
-        assert_eq!(answer.headers()["content-type"], protobuf::MEDIA_TYPE);
-        let body = http_body_util::BodyExt::collect(answer.into_body()).await;
+        let response = cluster.raw(Some(admin()), request(&path)).await;
+        assert_eq!(response.headers()["content-type"], protobuf::MEDIA_TYPE);
+        let body = http_body_util::BodyExt::collect(response.into_body()).await;
         let read = protobuf::decode(&body.unwrap().to_bytes()).unwrap();
         assert_eq!(read["kind"], kind);
     }

@@ -224,10 +224,13 @@ async fn status_scale_and_list_items_have_separate_owners() {
     );
 
     let status = format!("{path}/status");
-    let told = json!({"spec": {"cron": "9"}, "status": {"size": 1, "selector": "app=a"}});
-    let told = cluster.patch(&status, "merge-patch+json", told).await.ok();
-    assert_eq!(told["spec"]["cron"], "1");
-    assert_eq!(told["metadata"]["generation"], 2);
+    let patched = json!({"spec": {"cron": "9"}, "status": {"size": 1, "selector": "app=a"}});
+    let patched = cluster
+        .patch(&status, "merge-patch+json", patched)
+        .await
+        .ok();
+    assert_eq!(patched["spec"]["cron"], "1");
+    assert_eq!(patched["metadata"]["generation"], 2);
 
     let scale = format!("{path}/scale");
     let found = cluster.get(&scale).await.ok();

@@ -58,8 +58,8 @@ async fn pages_are_consistent_under_concurrent_writes() {
         );
         seen.extend(names(&page));
         let left = Some(10 - seen.len() as u64).filter(|left| *left > 0);
-        let told = &page["metadata"]["remainingItemCount"];
-        assert_eq!(told.as_u64(), left);
+        let remaining = &page["metadata"]["remainingItemCount"];
+        assert_eq!(remaining.as_u64(), left);
         next = self::token(&page);
         round += 1;
     }

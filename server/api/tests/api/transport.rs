@@ -433,9 +433,9 @@ async fn grpc_matches_rest_semantics() {
         tonic::Code::NotFound
     );
 
-    let mut nobody = ResourcesClient::new(server.channel(None).await);
+    let mut anonymous = ResourcesClient::new(server.channel(None).await);
     assert_eq!(
-        nobody.get(get.clone()).await.unwrap_err().code(),
+        anonymous.get(get.clone()).await.unwrap_err().code(),
         tonic::Code::Unauthenticated
     );
     let eve = server.ca.issue("eve", "people");
@@ -496,11 +496,11 @@ async fn grpc_binds_many_pods_in_one_call() {
         ..Default::default()
     };
     let reply = client.bind(request).await.unwrap().into_inner();
-    let codes = reply.refusals.iter().map(|refusal| {
-        if refusal.json.is_empty() {
+    let codes = reply.refusals.iter().map(|rejection| {
+        if rejection.json.is_empty() {
             return 0;
         }
-        decode(refusal)["code"].as_u64().unwrap()
+        decode(rejection)["code"].as_u64().unwrap()
     });
     let mut codes: Vec<u64> = codes.collect();
     // Exactly one of the two competing bindings succeeds, in either order.

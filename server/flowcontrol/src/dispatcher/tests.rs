@@ -147,7 +147,7 @@ fn seats_are_never_leaked_or_left_idle() {
                     dispatcher.configure(configuration(levels), now_us)
                 }
                 1..=12 => {
-                    let group = ["a", "b", "c", "exempt", "nobody"][rng.below(5)];
+                    let group = ["a", "b", "c", "exempt", "other"][rng.below(5)];
                     let user = format!("user-{}", rng.below(4));
                     let width = 1 + rng.below(12) as u64;
                     match send(&mut dispatcher, group, &user, width, now_us) {

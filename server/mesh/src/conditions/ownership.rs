@@ -102,9 +102,9 @@ pub fn warnings(mesh: &Mesh) -> Vec<EventRecord> {
     let mut all = reports(mesh.view());
     all.retain(|source, _| !has_conditions(source));
     for ingress in ingress::all(mesh.view()) {
-        if let Some(withheld) = &ingress.not_served {
+        if let Some(not_served) = &ingress.not_served {
             let source = Source::of(kinds::INGRESS, &ingress.object.metadata);
-            all.entry(source).or_default().push(withheld.report());
+            all.entry(source).or_default().push(not_served.report());
         }
     }
     let mut events = Vec::new();

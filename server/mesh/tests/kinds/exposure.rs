@@ -50,7 +50,7 @@ fn run_scenarios(name: &str) {
 
 #[test]
 fn protected_and_orphaned_ingresses_are_not_served() {
-    run_scenarios("withheld.scenarios");
+    run_scenarios("unserved-ingress.scenarios");
 }
 
 #[test]

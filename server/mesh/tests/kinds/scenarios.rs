@@ -100,7 +100,7 @@ pub fn run_scenario(text: &str) -> Vec<String> {
 #[test]
 fn scenarios_pass() {
     let mut failures = Vec::new();
-    for name in ["tokens", "former", "refusals", "routes"] {
+    for name in ["tokens", "legacy-istio-apis", "rejected-config", "routes"] {
         let mut text = file(&format!("{name}.scenarios")).replace("$STARS", &"a*".repeat(600));
         for (name, value) in file("tokens.txt")
             .lines()

@@ -36,18 +36,18 @@ pub(crate) struct RocksCheckpoint {
 }
 
 impl RocksCheckpoint {
-    fn with_path(path: PathBuf, kept: bool) -> Arc<RocksCheckpoint> {
+    fn with_path(path: PathBuf, retained: bool) -> Arc<RocksCheckpoint> {
         Arc::new_cyclic(|weak_self| RocksCheckpoint {
             weak_self: weak_self.clone(),
             path: Mutex::new(path),
             database: Mutex::default(),
-            persistent: AtomicBool::new(kept),
+            persistent: AtomicBool::new(retained),
         })
     }
 
     /// Returns the current checkpoint of a store that is being opened, and removes all other checkpoint directories.
     pub(super) fn newest(directory: &Path) -> io::Result<Option<Arc<RocksCheckpoint>>> {
-        let mut kept: Vec<(u64, PathBuf)> = Vec::new();
+        let mut retained: Vec<(u64, PathBuf)> = Vec::new();
         for entry in std::fs::read_dir(directory)? {
             let entry = entry?;
             let name = entry.file_name();
@@ -56,7 +56,7 @@ impl RocksCheckpoint {
                 .strip_prefix(SNAPSHOT_PREFIX)
                 .and_then(|number| number.parse().ok())
             {
-                kept.push((number, entry.path()));
+                retained.push((number, entry.path()));
             } else if name.starts_with("making-")
                 || name.starts_with("incoming-")
                 || name.starts_with("import-")
@@ -64,9 +64,9 @@ impl RocksCheckpoint {
                 std::fs::remove_dir_all(entry.path())?;
             }
         }
-        kept.sort();
-        let newest = kept.pop();
-        for (_, path) in kept {
+        retained.sort();
+        let newest = retained.pop();
+        for (_, path) in retained {
             std::fs::remove_dir_all(path)?;
         }
         Ok(newest.map(|(_, path)| RocksCheckpoint::with_path(path, true)))
@@ -92,10 +92,10 @@ impl RocksCheckpoint {
         // RocksDB refers to files by path, so the database must be reopened after the rename.
         locked(&self.database).take();
         let next = 1 + snapshot_numbers(directory)?.into_iter().max().unwrap_or(0);
-        let kept = directory.join(format!("{SNAPSHOT_PREFIX}{next}"));
-        std::fs::rename(&*path, &kept)?;
+        let retained = directory.join(format!("{SNAPSHOT_PREFIX}{next}"));
+        std::fs::rename(&*path, &retained)?;
         File::open(directory)?.sync_all()?;
-        *path = kept;
+        *path = retained;
         self.persistent.store(true, Ordering::Release);
         Ok(())
     }

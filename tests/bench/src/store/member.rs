@@ -80,7 +80,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     }
     let api = Api { replica };
     let clients = tokio::net::TcpListener::bind(options.client_address).await?;
-    let answer = service_fn(move |request: hyper::Request<Incoming>| {
+    let handler = service_fn(move |request: hyper::Request<Incoming>| {
         let api = api.clone();
         async move {
             match request.uri().path().starts_with("/etcdserverpb.KV/") {
@@ -94,7 +94,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
             let (stream, _) = clients.accept().await?;
             stream.set_nodelay(true)?;
             let connection = http2::Builder::new(TokioExecutor::new())
-                .serve_connection(TokioIo::new(stream), answer.clone());
+                .serve_connection(TokioIo::new(stream), handler.clone());
             tokio::spawn(connection);
         }
     };

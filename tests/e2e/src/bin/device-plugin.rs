@@ -2,7 +2,7 @@
 //! directory mounted at the standard path. Each allocated device is `/dev/null` under another name.
 //!
 //! Environment variables: `RESOURCE` is the extended resource name. `DEVICES` is a directory with one file per device,
-//! and each file contains the health of its device. If `REFUSAL` is set, every allocation fails with its value as the
+//! and each file contains the health of its device. If `ALLOCATION_ERROR` is set, every allocation fails with its value as the
 //! error message.
 
 #![forbid(unsafe_code)]
@@ -141,7 +141,7 @@ fn main() -> Result<()> {
     let resource = variable("RESOURCE")?;
     let plugin = Plugin {
         devices: variable("DEVICES")?.into(),
-        allocation_error: std::env::var("REFUSAL").ok(),
+        allocation_error: std::env::var("ALLOCATION_ERROR").ok(),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -70,7 +70,8 @@ pub fn run_lifecycle(
 /// Tests the lifecycle of a Node object that has no real machine.
 fn node(context: &CaseContext) -> Result<()> {
     let nodes = context.cluster_scoped("v1", "Node");
-    let ready = json!({"type": "Ready", "status": "True", "reason": "Said", "message": "so its maker says"});
+    let ready =
+        json!({"type": "Ready", "status": "True", "reason": "Test", "message": "set by a client"});
     let created = nodes.create(
         json!({"metadata": {"name": context.namespace}, "spec": {"unschedulable": true},
         "status": {"phase": "Running", "conditions": [ready]}}),

@@ -168,7 +168,7 @@ fn service_without_pods(context: &CaseContext) -> Result<Value> {
     service(
         context,
         "empty",
-        json!({"selector": {"nobody": "has-this"}, "ports": [{"name": "http", "port": 80}]}),
+        json!({"selector": {"matches": "no-pod"}, "ports": [{"name": "http", "port": 80}]}),
     )
 }
 
@@ -234,7 +234,7 @@ fn status(context: &CaseContext) -> Result<()> {
     let address = json!({"metadata": {"annotations": {"seen": "true"}}, "status": {"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}}});
     services.patch_and_verify(&created, "/status", MERGE, &address)?;
     expect_event(&mut watch, "MODIFIED", &address)?;
-    let expected = json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "reason": "Said", "message": "by a client"}]}});
+    let expected = json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "reason": "Test", "message": "by a client"}]}});
     services.set("balanced/status", &expected)?;
     expect_event(&mut watch, "MODIFIED", &with(address, expected))?;
     // This is how Go serializes a Service that has only a label.

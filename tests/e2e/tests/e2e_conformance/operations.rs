@@ -86,7 +86,7 @@ fn status(objects: &Objects, created: &Value, fields: &Value) -> Result<()> {
     expect_fields(&objects.dynamic().get(&path)?, &identity)?;
     let custom_condition = |type_: &str| {
         with(
-            json!({"type": type_, "status": "False", "reason": "said"}),
+            json!({"type": type_, "status": "False", "reason": "test"}),
             fields.clone(),
         )
     };

@@ -45,8 +45,8 @@ impl Fixture {
         std::fs::copy(original.join("names"), early.join("names"))?;
         let ready = json!({"status": {"readyToUse": true}}).to_string();
         let flags = ["--subresource=status", "--type=merge", "-p", &ready];
-        let what = ["patch", "volumesnapshot", "early"];
-        self.kubectl.ok(&[&what[..], &flags].concat())?;
+        let patch_args = ["patch", "volumesnapshot", "early"];
+        self.kubectl.ok(&[&patch_args[..], &flags].concat())?;
 
         let snapshot = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot",
             "name": "early"});

@@ -34,7 +34,7 @@ pub fn check_namespace_scoping(shop: &Shop) -> Result<()> {
         (ann, "tap?namespace=shop&user=admin", 400),
         (admin, "traces?least_ms=long", 400),
         (admin, "trace?id=1,2", 400),
-        (admin, "placement?namespace=shop&pod=nobody", 404),
+        (admin, "placement?namespace=shop&pod=missing", 404),
     ] {
         let response = dashboard_get(client, query)?;
         ensure!(response.code == code, "{query}: {response:?}");

@@ -59,7 +59,7 @@ pub fn tap(shop: &Shop) -> Result<()> {
 
 pub fn invalid_arguments(shop: &Shop) -> Result<()> {
     for (args, expected) in [
-        ("mesh tap deploy/nobody", "not found"),
+        ("mesh tap deploy/missing", "not found"),
         ("mesh tap web", "KIND/NAME"),
         ("mesh tap --path cart", "slash"),
         ("mesh top -n nowhere", "not found"),

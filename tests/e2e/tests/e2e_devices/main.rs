@@ -246,7 +246,7 @@ fn check_admission_failures(kubectl: &Kubectl, image: &str, devices: &DeviceFile
     // Set `nodeName` to bypass the scheduler, which would leave the pod pending.
     let bound = format!("  nodeName: {NODE}\n");
     kubectl.apply(&pod("greedy", image, "null", 5, &bound))?;
-    let error_env = "            - {name: REFUSAL, value: the dongle is asleep}\n";
+    let error_env = "            - {name: ALLOCATION_ERROR, value: the dongle is asleep}\n";
     kubectl.apply(&plugin("asleep", image, &devices.0, error_env))?;
     kubectl.apply(&pod("unlucky", image, "asleep", 1, ""))?;
     for (pod, cause) in [

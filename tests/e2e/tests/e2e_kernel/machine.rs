@@ -120,7 +120,7 @@ impl Machine {
         shell.set_read_timeout(Some(TIMEOUT))?;
         // Redirect output to a file, so that background processes do not keep the connection open.
         let request = format!(
-            "(set -e\n{script}\n) </dev/null >/run/said.$$ 2>&1; echo $?; cat /run/said.$$; rm /run/said.$$; exit\n"
+            "(set -e\n{script}\n) </dev/null >/run/output.$$ 2>&1; echo $?; cat /run/output.$$; rm /run/output.$$; exit\n"
         );
         shell.write_all(request.as_bytes())?;
         let mut response = Vec::new();

@@ -22,7 +22,7 @@ spec:
     image: IMAGE
     command: [sh, -c, 'dd if=/dev/zero of=/dev/shm/x bs=1M count=16; until [ -e /tmp/end ]; do sleep 1; done']
     resources: {requests: {cpu: 100m, memory: 32Mi}, limits: {cpu: 200m, memory: 64Mi}}
-  - name: anew
+  - name: restarted
     image: IMAGE
     command: [sleep, '1000']
     resizePolicy: [{resourceName: memory, restartPolicy: RestartContainer}]
@@ -159,9 +159,9 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
 }
 
 fn with_restart(kubectl: &Kubectl) -> Result<()> {
-    patch(kubectl, "anew", json!({"limits": {"memory": "48Mi"}}))?;
+    patch(kubectl, "restarted", json!({"limits": {"memory": "48Mi"}}))?;
     eventually("the container is restarted", TIMEOUT, || {
-        let status = status(kubectl, "anew")?;
+        let status = status(kubectl, "restarted")?;
         ensure!(status["restartCount"] == 1, "{status}");
         ensure!(!status["state"]["running"].is_null(), "{status}");
         ensure!(
@@ -172,7 +172,7 @@ fn with_restart(kubectl: &Kubectl) -> Result<()> {
     })?;
     let text = kubectl.ok(&["describe", "pod", "grows"])?;
     ensure!(
-        text.contains("Container anew resize requires restart"),
+        text.contains("Container restarted resize requires restart"),
         "{text}"
     );
     ensure!(status(kubectl, "main")?["restartCount"] == 0);

@@ -137,11 +137,11 @@ fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool
             .filter(|frame| frame.kind == SETTINGS && frame.flags & ACK == ack)
             .count()
     };
-    let (told, known) = (settings(theirs, 0), settings(ours, ACK));
-    assert!(known <= told);
+    let (sent, acknowledged) = (settings(theirs, 0), settings(ours, ACK));
+    assert!(acknowledged <= sent);
     if !broken {
         assert_eq!(acknowledged.len(), sent.len());
-        assert_eq!(known, told);
+        assert_eq!(acknowledged, sent);
     }
     let used: usize = theirs
         .iter()

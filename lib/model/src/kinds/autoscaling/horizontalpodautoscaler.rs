@@ -77,7 +77,7 @@ impl Rules for HorizontalPodAutoscaler {
     fn field_formats(&self) -> FieldFormats {
         const FORMATS: FieldFormats = &[(
             "spec.metrics[].containerResource.name",
-            FieldFormat::By(check_container_resource),
+            FieldFormat::Custom(check_container_resource),
         )];
         FORMATS
     }

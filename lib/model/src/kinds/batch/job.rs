@@ -95,11 +95,11 @@ impl Rules for Job {
         const FORMATS: FieldFormats = &[
             (
                 "spec.managedBy",
-                FieldFormat::Filled(crate::validate::name::domain_path),
+                FieldFormat::RequiredName(crate::validate::name::domain_path),
             ),
             (
                 "spec.podFailurePolicy.rules[].onPodConditions[]",
-                FieldFormat::With("type"),
+                FieldFormat::RequiredField("type"),
             ),
             (
                 "spec.podFailurePolicy.rules[].onPodConditions[].type",
@@ -111,7 +111,7 @@ impl Rules for Job {
             ),
             (
                 "spec.podFailurePolicy.rules[].onExitCodes.values",
-                FieldFormat::By(check_ordered),
+                FieldFormat::Custom(check_ordered),
             ),
             ("status.uncountedTerminatedPods.succeeded", FieldFormat::Set),
             ("status.uncountedTerminatedPods.failed", FieldFormat::Set),

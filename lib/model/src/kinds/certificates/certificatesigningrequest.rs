@@ -235,7 +235,7 @@ mod tests {
         CertificateSigningRequest.validate(&request(), &mut errors);
         assert_eq!(errors, []);
         let mut invalid = request();
-        invalid["spec"] = json!({"signerName": "somebody", "expirationSeconds": 599,
+        invalid["spec"] = json!({"signerName": "unqualified", "expirationSeconds": 599,
             "usages": ["client auth", "client auth", "flying"]});
         CertificateSigningRequest.validate(&invalid, &mut errors);
         let paths = [

@@ -67,8 +67,10 @@ impl Rules for Namespace {
     }
 
     fn field_formats(&self) -> FieldFormats {
-        const FORMATS: FieldFormats =
-            &[("spec.finalizers[]", FieldFormat::Filled(name::finalizer))];
+        const FORMATS: FieldFormats = &[(
+            "spec.finalizers[]",
+            FieldFormat::RequiredName(name::finalizer),
+        )];
         FORMATS
     }
 

@@ -96,7 +96,7 @@ impl Rules for Node {
     fn field_formats(&self) -> FieldFormats {
         const FORMATS: FieldFormats = &[
             ("spec.podCIDRs", FieldFormat::Set),
-            ("spec.podCIDRs[]", FieldFormat::Filled(name::range)),
+            ("spec.podCIDRs[]", FieldFormat::RequiredName(name::range)),
             ("status.addresses", FieldFormat::Set),
         ];
         FORMATS

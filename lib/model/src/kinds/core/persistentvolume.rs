@@ -76,7 +76,7 @@ impl Rules for PersistentVolume {
         const FORMATS: FieldFormats = &[
             (
                 "spec.volumeAttributesClassName",
-                FieldFormat::By(check_not_empty),
+                FieldFormat::Custom(check_not_empty),
             ),
             (
                 "spec.csi.controllerPublishSecretRef.name",

@@ -107,11 +107,11 @@ impl Rules for Service {
             ),
             (
                 "status.loadBalancer.ingress[]",
-                FieldFormat::By(validate::ingress),
+                FieldFormat::Custom(validate::ingress),
             ),
             (
                 "spec.loadBalancerSourceRanges[]",
-                FieldFormat::Filled(|it| name::range(it.trim())),
+                FieldFormat::RequiredName(|it| name::range(it.trim())),
             ),
             ("status.loadBalancer.ingress[].ip", FieldFormat::ADDRESS),
             (

@@ -46,7 +46,10 @@ impl Rules for EndpointSlice {
 
     fn field_formats(&self) -> FieldFormats {
         const FORMATS: FieldFormats = &[
-            ("endpoints[].hostname", FieldFormat::Filled(name::label)),
+            (
+                "endpoints[].hostname",
+                FieldFormat::RequiredName(name::label),
+            ),
             ("endpoints[].nodeName", FieldFormat::NON_EMPTY_SUBDOMAIN),
             ("ports[].appProtocol", FieldFormat::QUALIFIED),
             ("endpoints[].hints.forZones", FieldFormat::Keyed("name")),
@@ -55,7 +58,10 @@ impl Rules for EndpointSlice {
                 FieldFormat::LABEL_VALUE,
             ),
             ("endpoints[].hints.forNodes", FieldFormat::Keyed("name")),
-            ("endpoints[].hints.forNodes[]", FieldFormat::With("name")),
+            (
+                "endpoints[].hints.forNodes[]",
+                FieldFormat::RequiredField("name"),
+            ),
             ("endpoints[].hints.forNodes[].name", FieldFormat::SUBDOMAIN),
         ];
         FORMATS

@@ -132,17 +132,11 @@ fn wait_for_owner(client: &ArpSocket, node: MacAddress) -> Duration {
     started.elapsed()
 }
 
-fn is_root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        trireme_skip::skip("creating network namespaces requires root");
-    }
-    root
-}
+use trireme_skip::require_root;
 
 #[test]
 fn fails_over_within_a_second_and_fails_back() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let [one, two] = [Ipv4Addr::new(10, 99, 0, 2), Ipv4Addr::new(10, 99, 0, 3)];
@@ -184,7 +178,7 @@ fn fails_over_within_a_second_and_fails_back() {
 
 #[test]
 fn yields_address_used_by_foreign_host() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let one = Ipv4Addr::new(10, 99, 0, 2);
