@@ -201,9 +201,9 @@ pub fn with_fault(
     if !was_injected {
         return Ok(None);
     }
-    let writes = tried.iter().find(|tried| tried.workload == "register");
-    if let Some(writes) = writes.filter(|_| fault.is_survived) {
-        let verdict = check_availability(&writes.events);
+    let register_result = tried.iter().find(|tried| tried.workload == "register");
+    if let Some(register_result) = register_result.filter(|_| fault.is_survived) {
+        let verdict = check_availability(&register_result.events);
         tried.push(without_history("available", verdict));
     }
     if let Some(verdict) = recovery {
@@ -265,12 +265,12 @@ fn check_availability(events: &[Event]) -> Verdict {
     let (Some(begin), Some(heal)) = (fault("begin"), fault("heal")) else {
         return Verdict::Unknown("the history has no fault events".into());
     };
-    let outcome = events.iter().filter(|event| {
+    let successful_writes = events.iter().filter(|event| {
         let during = (begin..heal).contains(&event.time_ns);
         during && event.kind == Type::Ok && event.f == "write"
     });
     let (mut longest, mut last) = (0, begin);
-    for time in outcome.map(|event| event.time_ns).chain([heal]) {
+    for time in successful_writes.map(|event| event.time_ns).chain([heal]) {
         longest = longest.max(time - last);
         last = time;
     }

@@ -196,10 +196,10 @@ pub fn check(record: &Record, stored: &Stored) {
             "no acknowledged write is lost",
             durable.map_err(|it| it.to_string()),
         );
-        let state = durability::check_state(&recorded.written, &stored.state);
+        let state_check = durability::check_state(&recorded.written, &stored.state);
         check_property(
             "the state is the result of the writes",
-            state.map_err(|it| it.to_string()),
+            state_check.map_err(|it| it.to_string()),
         );
         let history = same_history(&recorded.written, stored);
         check_property("uncompacted history is retained", history);

@@ -174,12 +174,12 @@ impl BuildSandbox {
         if let Some(error) = exit.error {
             bail!("{error}");
         }
-        let staging_dir = spec.mounts.iter().map(|mount| &mount.destination);
-        let staging_dir = staging_dir.filter_map(|path| path.strip_prefix("/").ok());
+        let mount_points = spec.mounts.iter().map(|mount| &mount.destination);
+        let mount_points = mount_points.filter_map(|path| path.strip_prefix("/").ok());
         Ok(RunResult {
             exit_code: exit.exit_code,
             changes: resources.runtime.upper_dir(&id),
-            mounted: staging_dir
+            mounted: mount_points
                 .map(Path::to_path_buf)
                 .chain(MOUNTED.map(PathBuf::from))
                 .collect(),

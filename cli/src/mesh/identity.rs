@@ -145,10 +145,10 @@ async fn query_node_proxy(connection: &Connection, server: &str, pod: &str) -> R
     socket.write_all(&[&head, REQUEST].concat()).await?;
     socket.flush().await?;
     let (response, errors) = read_channels(socket, DATA).await?;
-    let body = response.windows(4).position(|it| it == b"\r\n\r\n");
+    let head_end = response.windows(4).position(|it| it == b"\r\n\r\n");
     // Each channel starts with the port number as two bytes.
     parse_certificates(
-        &response[body.unwrap_or(response.len())..],
+        &response[head_end.unwrap_or(response.len())..],
         errors.get(2..).unwrap_or_default(),
     )
 }

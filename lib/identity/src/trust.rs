@@ -181,11 +181,11 @@ mod tests {
         let trusts = |trust: &TrustStore, of: &CertificateAuthority| {
             let chain = certificates(&of.issue(&server).unwrap().certificate_pem).unwrap();
             let name = ServerName::try_from("s1").unwrap();
-            let (own, others, verifiers) = (&chain[0], &chain[1..], UnixTime::now());
+            let (own, others, now) = (&chain[0], &chain[1..], UnixTime::now());
             let server = trust
-                .verify_server_cert(own, others, &name, &[], verifiers)
+                .verify_server_cert(own, others, &name, &[], now)
                 .is_ok();
-            let client = trust.verify_client_cert(own, others, verifiers).is_ok();
+            let client = trust.verify_client_cert(own, others, now).is_ok();
             assert_eq!(server, client);
             server
         };

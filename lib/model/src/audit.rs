@@ -316,8 +316,8 @@ mod tests {
             );
             assert!(!is_logged(&rule, of("apps", resource, subresource)));
         }
-        let name_matches = "resources: [{group: '', resources: [pods], resourceNames: [b]}]";
-        assert!(!is_logged(name_matches, of("", "pods", "")));
+        let named_rule = "resources: [{group: '', resources: [pods], resourceNames: [b]}]";
+        assert!(!is_logged(named_rule, of("", "pods", "")));
         for (path, expected) in [
             ("/healthz/etcd", true),
             ("/healthz", true),

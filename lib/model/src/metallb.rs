@@ -281,9 +281,10 @@ pub fn requested_addresses(service: &Service) -> Result<Vec<IpAddr>, AddressRequ
 
 /// Returns a warning for each MetalLB annotation on the Service that Trireme ignores.
 pub fn warnings(service: &Value) -> Vec<String> {
-    let requested = SHARED.iter();
-    let requested = requested.filter(|name| meta::annotation(service, name).is_some());
-    requested
+    let sharing_annotations = SHARED.iter();
+    let sharing_annotations =
+        sharing_annotations.filter(|name| meta::annotation(service, name).is_some());
+    sharing_annotations
         .map(|name| {
             format!(
                 "metadata.annotations[{name}]: ignored, because Services cannot share an IP address"
@@ -369,9 +370,9 @@ mod tests {
             let all = pool.addresses().map(|address| address.to_string());
             all.collect::<Vec<_>>()
         };
-        let all = pool(json!({ "addresses": ranges }));
+        let mixed_pool = pool(json!({ "addresses": ranges }));
         assert_eq!(
-            addresses(&all),
+            addresses(&mixed_pool),
             [
                 "192.0.2.254",
                 "192.0.2.255",
@@ -385,7 +386,7 @@ mod tests {
             addresses(&avoiding_buggy_ips),
             ["192.0.2.254", "192.0.3.1", "198.51.100.7"]
         );
-        assert!(all.contains("192.0.2.255".parse().unwrap()));
+        assert!(mixed_pool.contains("192.0.2.255".parse().unwrap()));
         assert!(!avoiding_buggy_ips.contains("192.0.2.255".parse().unwrap()));
     }
 

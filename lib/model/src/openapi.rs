@@ -232,7 +232,7 @@ fn info() -> Value {
 /// Yields the paths and definitions of the v2 document in chunks: one for the built-in kinds, then one per custom
 /// resource. Only one chunk is in memory at a time, because a `Value` is several times larger than its JSON.
 fn v2_chunks(kinds: &Kinds) -> impl Iterator<Item = Value> {
-    let entry = std::iter::once_with(|| {
+    let built_in_document = std::iter::once_with(|| {
         let mut definitions = definitions::definitions();
         definitions::untype_legacy_fields(&mut definitions);
         let mut paths = Map::new();
@@ -242,7 +242,7 @@ fn v2_chunks(kinds: &Kinds) -> impl Iterator<Item = Value> {
         json!({"paths": paths, "definitions": definitions})
     });
     let custom_kinds = kinds.all().iter().filter(|kind| kind.is_from_crd());
-    entry.chain(custom_kinds.map(|kind| {
+    built_in_document.chain(custom_kinds.map(|kind| {
         let mut paths = Map::new();
         operations::add_paths(kind, SpecVersion::V2, &mut paths);
         json!({"paths": paths, "definitions": custom::definitions(kind, SpecVersion::V2)})

@@ -98,8 +98,8 @@ pub(crate) fn config(
     }));
     mounts.extend(cover);
     if let Some(label) = &spec.selinux.files {
-        let is_created = |it: &&mut Value| it["type"] == "tmpfs" || it["type"] == "devpts";
-        for mount in mounts.iter_mut().filter(is_created) {
+        let needs_label = |it: &&mut Value| it["type"] == "tmpfs" || it["type"] == "devpts";
+        for mount in mounts.iter_mut().filter(needs_label) {
             if let Some(options) = mount["options"].as_array_mut() {
                 options.push(format!("context={label}").into());
             }

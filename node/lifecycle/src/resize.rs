@@ -358,8 +358,8 @@ impl PodRuntime {
             let reported = recorded.is_some_and(|it| it.refusal.reason == rejection.reason);
             let ResizeRejection { reason, message } = &rejection;
             let event = (!reported).then(|| {
-                let all = summary(pod, &requested, generation, Some(message));
-                let message = format!("Pod resize {reason}: {all}");
+                let resize_summary = summary(pod, &requested, generation, Some(message));
+                let message = format!("Pod resize {reason}: {resize_summary}");
                 EventRecord::warning(&format!("Resize{reason}"), message, None)
             });
             self.pending = Some(Pending {
@@ -370,7 +370,7 @@ impl PodRuntime {
             return event;
         }
         self.pending = None;
-        let event = summary(pod, &requested, generation, None);
+        let resize_summary = summary(pod, &requested, generation, None);
         let old = self
             .allocated
             .replace(requested.clone())
@@ -392,7 +392,7 @@ impl PodRuntime {
             widened: false,
             failure: None,
         });
-        let message = format!("Pod resize started: {event}");
+        let message = format!("Pod resize started: {resize_summary}");
         Some(EventRecord::normal("ResizeStarted", message, None))
     }
 

@@ -142,8 +142,8 @@ mod tests {
             ("kubelet:4294901760:65537", "invalid range"),
             ("kubelet:1:1\nkubelet:2:1", "more than one"),
         ] {
-            let error_for = error_for(both, both);
-            assert!(error_for.contains(expected), "{error_for}");
+            let message = error_for(both, both);
+            assert!(message.contains(expected), "{message}");
         }
     }
 }

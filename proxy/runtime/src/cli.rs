@@ -368,8 +368,8 @@ pub fn main_by_name(args: impl IntoIterator<Item = String>) -> ExitCode {
         return main(args);
     }
     let response = admin_client::run(&args.collect::<Vec<_>>());
-    let content = response.and_then(|text| Ok(std::io::stdout().write_all(&text)?));
-    exit_code(content)
+    let result = response.and_then(|text| Ok(std::io::stdout().write_all(&text)?));
+    exit_code(result)
 }
 
 fn exit_code(result: anyhow::Result<()>) -> ExitCode {

@@ -376,11 +376,11 @@ pub async fn serve(
         // When `max_connection_duration` expires, the connection is drained rather than closed immediately.
         Some(max) => {
             let connection_drain = drain.child();
-            let target = connection_drain.clone();
+            let drain_handle = connection_drain.clone();
             tokio::task::spawn_local(async move {
                 tokio::select! {
-                    () = tokio::time::sleep(max) => target.start(),
-                    () = target.closed() => {}
+                    () = tokio::time::sleep(max) => drain_handle.start(),
+                    () = drain_handle.closed() => {}
                 }
             });
             connection_drain

@@ -371,7 +371,7 @@ impl HostPool {
         self.pending
             .borrow_mut()
             .push_back(PendingRequest { sender, limit });
-        let mut permit = PendingGuard {
+        let mut pending_guard = PendingGuard {
             pool: self,
             receiver,
         };
@@ -379,8 +379,8 @@ impl HostPool {
             Some(connection) => self.open_connection(connection),
             None => self.offer_any_streams(),
         }
-        let acquired = (&mut permit.receiver).await;
-        drop(permit);
+        let acquired = (&mut pending_guard.receiver).await;
+        drop(pending_guard);
         match acquired {
             Ok(acquired) => acquired,
             Err(_) => Err(PoolError::Connect("the connection pool was dropped".into())),

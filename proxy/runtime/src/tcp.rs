@@ -378,7 +378,7 @@ async fn join(
     };
     let idle = Some(proxy.idle_timeout).filter(|timeout| !timeout.is_zero());
     let joined = tunnel::join(first, second, idle, counter);
-    let max = async {
+    let max_duration_elapsed = async {
         match proxy.max_connection_duration {
             Some(max) => tokio::time::sleep(max).await,
             None => std::future::pending().await,
@@ -388,6 +388,6 @@ async fn join(
     tokio::select! {
         outcome = joined => outcome,
         () = PollOnWake::new(ended) => tunnel::Outcome::Idle,
-        () = max => tunnel::Outcome::Finished,
+        () = max_duration_elapsed => tunnel::Outcome::Finished,
     }
 }

@@ -149,14 +149,14 @@ impl JwksFetcher {
             };
             if let Some(before) = current() {
                 let outcome = outcome.map(|(keys, _)| keys);
-                let cached = next_state(
+                let updated = next_state(
                     &url,
                     before.clone().unwrap_or_default(),
                     outcome,
                     Timestamp::now(),
                 );
-                if before.as_ref() != Some(&cached)
-                    && let Err(error) = self.write(&name, &cached, before.is_some()).await
+                if before.as_ref() != Some(&updated)
+                    && let Err(error) = self.write(&name, &updated, before.is_some()).await
                 {
                     tracing::warn!(url, %error, "failed to store an issuer's JWKS");
                     remaining = MIN_FETCH_INTERVAL;

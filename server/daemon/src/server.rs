@@ -456,8 +456,8 @@ async fn become_member(
     } else {
         // Also try this server's own new address. If this server is the only member and its address has changed, none
         // of the stored addresses is reachable.
-        let mesh_source = replica.status().members.into_values();
-        let mut servers: Vec<String> = mesh_source.map(|member| member.api_address).collect();
+        let cluster_members = replica.status().members.into_values();
+        let mut servers: Vec<String> = cluster_members.map(|member| member.api_address).collect();
         servers.extend(identity.others.iter().cloned());
         servers.push(identity.api_address.clone());
         servers.sort();

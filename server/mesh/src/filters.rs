@@ -123,7 +123,7 @@ pub fn routes(
         let Some(value) = value(patch, context, configuration) else {
             continue;
         };
-        let criteria = patch
+        let route_name = patch
             .r#match
             .as_ref()
             .and_then(|it| it.route_configuration.as_ref())
@@ -136,7 +136,7 @@ pub fn routes(
                 continue;
             }
             let routes = host.routes.iter_mut();
-            for route in routes.filter(|it| criteria.is_empty() || it.name == criteria) {
+            for route in routes.filter(|it| route_name.is_empty() || it.name == route_name) {
                 if let Some(route::route::Action::Route(action)) = &mut route.action
                     && let Some(inner) = rate_limit::field(value, "route")
                     && let Some(inner) = inner.as_object()

@@ -121,9 +121,9 @@ impl Mesh {
             workload.workload_name.clone_from(&pod.workload);
             workload.service_account.clone_from(&pod.service_account);
         } else if workload.locality.is_unknown()
-            && let Some(cached) = self.view.localities.get(&workload.node_name)
+            && let Some(node_locality) = self.view.localities.get(&workload.node_name)
         {
-            workload.locality = cached.clone();
+            workload.locality = node_locality.clone();
         }
         Ok(workload)
     }

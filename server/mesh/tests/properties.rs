@@ -29,12 +29,12 @@ fn service(name: &str, namespace: &str, age: u32, variant: u32) -> Value {
         2 => json!([{"name": "tcp", "port": 5432}, {"name": "http-x", "port": 80}]),
         _ => json!([{"name": "tls", "port": 443}, {"name": "auto", "port": 80}]),
     };
-    let path_rule = NAMES.iter().position(|it| *it == name).unwrap_or(0) as u32
+    let service_index = NAMES.iter().position(|it| *it == name).unwrap_or(0) as u32
         + if namespace == "other" { 10 } else { 0 };
     let address = if variant % 5 == 4 {
         "None".to_owned()
     } else {
-        format!("10.96.0.{}", path_rule + 1)
+        format!("10.96.0.{}", service_index + 1)
     };
     json!({"kind": "Service", "apiVersion": "v1", "metadata": metadata(name, namespace, age), "spec": {"clusterIP": address, "selector": {"app": name}, "ports": ports}})
 }

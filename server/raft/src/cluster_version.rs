@@ -159,8 +159,8 @@ impl Core {
         self.prepare_for_version(version).await.ok()?;
         let members = self.status().members;
         let others = members.iter().filter(|(id, _)| **id != self.id);
-        let request = others.map(|(id, member)| self.describe_peer(*id, member, version));
-        let responses = futures_util::future::join_all(request).await;
+        let requests = others.map(|(id, member)| self.describe_peer(*id, member, version));
+        let responses = futures_util::future::join_all(requests).await;
         let local_max = self.timing.release.max_cluster_version();
         responses
             .into_iter()

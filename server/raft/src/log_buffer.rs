@@ -192,11 +192,8 @@ async fn failed_write_is_reported_and_releases_backpressure() {
     } = fixture();
     let first = append(&mut log, 0..64).await;
     engine.complete_one(Some(io::Error::other("the disk is broken")));
-    let notification = first.await.unwrap().unwrap_err();
-    assert!(
-        notification.to_string().contains("the disk is broken"),
-        "{notification}"
-    );
+    let error = first.await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("the disk is broken"), "{error}");
     append(&mut log, 64..65).await;
 }
 

@@ -132,7 +132,7 @@ pub fn check_ingress_status(random: &mut ChaCha8Rng, results: &mut Results) {
     world.validates = true;
     world.admission_plugins = true;
     world.machines = Some(Machines::default());
-    let actual = run(random, &mut world);
-    results.check("Ingress statuses have the gateway's addresses", actual);
+    let outcome = run(random, &mut world);
+    results.check("Ingress statuses have the gateway's addresses", outcome);
     results.record_run("Ingresses", &world);
 }

@@ -98,7 +98,7 @@ impl Upstream {
     /// response. If the upstream is stalling, this function never returns.
     async fn respond(&self, index: usize) -> Option<PlannedResponse> {
         let color = color_of(self.number);
-        let full = |status| {
+        let complete_response = |status| {
             let body = format!("{} here, colored {color}", self.name());
             PlannedResponse {
                 status,
@@ -108,14 +108,17 @@ impl Upstream {
         };
         let half = |end| {
             self.record.mark_truncated(index);
-            Some(PlannedResponse { end, ..full(200) })
+            Some(PlannedResponse {
+                end,
+                ..complete_response(200)
+            })
         };
         match self.behavior() {
-            Behavior::Healthy | Behavior::Flapping { .. } => Some(full(200)),
-            Behavior::Failing(status) => Some(full(status)),
+            Behavior::Healthy | Behavior::Flapping { .. } => Some(complete_response(200)),
+            Behavior::Failing(status) => Some(complete_response(status)),
             Behavior::Slow { milliseconds } => {
                 tokio::time::sleep(Duration::from_millis(milliseconds)).await;
-                Some(full(200))
+                Some(complete_response(200))
             }
             Behavior::Stalling => std::future::pending().await,
             Behavior::Closing => None,

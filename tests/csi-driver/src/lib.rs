@@ -152,8 +152,8 @@ impl Driver {
         };
         write().map_err(internal_error)?;
         let fault_file = self.plugin_dir().join("orders").join(call);
-        while let Ok(details) = std::fs::read_to_string(&fault_file) {
-            match details.trim() {
+        while let Ok(fault) = std::fs::read_to_string(&fault_file) {
+            match fault.trim() {
                 "wait" => tokio::time::sleep(POLL_INTERVAL).await,
                 message => return Err(Status::internal(message)),
             }
@@ -321,12 +321,12 @@ impl Node for Driver {
         &self,
         _: Request<NodeGetInfoRequest>,
     ) -> Result<Response<NodeGetInfoResponse>, Status> {
-        let location = (format!("topology.{}/node", self.name), self.node.clone());
+        let topology_segment = (format!("topology.{}/node", self.name), self.node.clone());
         Ok(Response::new(NodeGetInfoResponse {
             node_id: format!("machine-of-{}", self.node),
             max_volumes_per_node: 0,
             accessible_topology: Some(Topology {
-                segments: BTreeMap::from([location]),
+                segments: BTreeMap::from([topology_segment]),
             }),
         }))
     }

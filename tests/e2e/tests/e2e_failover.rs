@@ -336,8 +336,8 @@ impl<'a> Fixture<'a> {
             let proxy = workloads.find(|it| it.node_id.contains("~running."));
             Ok(proxy.context("the proxy has no stream")?.connected_at)
         };
-        let node = Path::new(&self.field(NODE_NAME, "data")?).join("node.json");
-        let state = || anyhow::Ok((connected_at()?, std::fs::read_to_string(&node)?));
+        let node_file = Path::new(&self.field(NODE_NAME, "data")?).join("node.json");
+        let state = || anyhow::Ok((connected_at()?, std::fs::read_to_string(&node_file)?));
         let before = state()?;
         let options = WatchOptions::default();
         let mut watch = self.runtime.block_on(server[0].watch(NODE, &options))?;
@@ -451,9 +451,9 @@ impl<'a> Fixture<'a> {
     /// Waits until the member lists saved by the node, the proxy, the balancer and the client all satisfy `matches`.
     fn wait_for_saved_members(&self, matches: impl Fn(&[String]) -> bool) -> Result<()> {
         let configured = format!("configured {}\n", self.api_address("server-1")?);
-        let node = Path::new(&self.field(NODE_NAME, "data")?).join("node.json");
+        let node_file = Path::new(&self.field(NODE_NAME, "data")?).join("node.json");
         eventually("the members are saved", TIMEOUT, || {
-            let mut saved: Value = serde_json::from_slice(&std::fs::read(&node)?)?;
+            let mut saved: Value = serde_json::from_slice(&std::fs::read(&node_file)?)?;
             let mut lists: Vec<Vec<String>> =
                 vec![serde_json::from_value(saved["servers"].take())?];
             for file in std::fs::read_dir(self.cluster.scratch().join("state"))? {

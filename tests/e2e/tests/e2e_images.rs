@@ -237,8 +237,8 @@ spec:
         })?;
     }
     // An image cannot be removed while a pod uses it.
-    let fragments = ["--restart=Never", "--command", "--", "sleep", "100000"];
-    kubectl.ok(&[&["run", "stays", "--image=hello:1"][..], &fragments].concat())?;
+    let run_args = ["--restart=Never", "--command", "--", "sleep", "100000"];
+    kubectl.ok(&[&["run", "stays", "--image=hello:1"][..], &run_args].concat())?;
     eventually("the pod is running", TIMEOUT, || {
         let pod = kubectl.json(&["get", "pod", "stays"])?;
         ensure!(pod["status"]["phase"] == "Running", "{}", pod["status"]);
@@ -255,10 +255,10 @@ fn check_failed_builds(fixture: &Fixture) -> Result<()> {
     let folder = fixture.write("failing/Dockerfile", failing)?;
     let error = fixture.image(&["build", "-t", "failing:1", &folder]);
     let error = format!("{:#}", error.err().context("the failing build succeeded")?);
-    for fragments in ["\nno such luck\n", "Dockerfile:2: RUN echo", "exit code 7"] {
+    for fragment in ["\nno such luck\n", "Dockerfile:2: RUN echo", "exit code 7"] {
         ensure!(
-            error.contains(fragments),
-            "expected {fragments:?} in: {error}"
+            error.contains(fragment),
+            "expected {fragment:?} in: {error}"
         );
     }
 

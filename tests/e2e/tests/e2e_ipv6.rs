@@ -316,8 +316,8 @@ fn check_services(kubectl: &Kubectl) -> Result<()> {
     let port = kubectl.json(&["get", "service", "web"])?["spec"]["ports"][0]["nodePort"].as_u64();
     let port = u16::try_from(port.context("Service has no node port")?)?;
     for node in NODES {
-        let own_addresses = ".status.addresses[?(@.type=='InternalIP')].address";
-        for address in addresses_at(kubectl, &["node", node], own_addresses)? {
+        let internal_ip_path = ".status.addresses[?(@.type=='InternalIP')].address";
+        for address in addresses_at(kubectl, &["node", node], internal_ip_path)? {
             expect_greeting((address, port).into(), "web", "web")?;
             if node == NODES[0] {
                 expect_greeting((address, HOST_PORT).into(), "web", "web")?;
@@ -358,9 +358,9 @@ fn check_node_endpoints(kubectl: &Kubectl) -> Result<()> {
     })?;
     let mut command = kubectl.command(&["port-forward", "--address=127.0.0.1", "web", ":8080"]);
     let mut forward = ChildGuard(command.stdout(Stdio::piped()).spawn()?);
-    let mut text = BufReader::new(forward.0.stdout.take().context("stdout is not piped")?);
+    let mut reader = BufReader::new(forward.0.stdout.take().context("stdout is not piped")?);
     let mut line = String::new();
-    text.read_line(&mut line)?;
+    reader.read_line(&mut line)?;
     let address = line
         .split_whitespace()
         .nth(2)

@@ -110,12 +110,18 @@ fn metrics_reference_lists_what_a_cluster_exports() -> Result<()> {
         ensure!(metrics.contains("ejections_active"), "{metrics}");
         Ok(metrics)
     })?;
-    let node = "/api/v1/nodes/node-1/proxy/metrics";
+    let node_metrics_path = "/api/v1/nodes/node-1/proxy/metrics";
     let scrapes = [
         ("Server", scrape("/metrics")?),
-        ("Node agent", scrape(node)?),
-        ("Resource metrics", scrape(&format!("{node}/resource"))?),
-        ("cAdvisor metrics", scrape(&format!("{node}/cadvisor"))?),
+        ("Node agent", scrape(node_metrics_path)?),
+        (
+            "Resource metrics",
+            scrape(&format!("{node_metrics_path}/resource"))?,
+        ),
+        (
+            "cAdvisor metrics",
+            scrape(&format!("{node_metrics_path}/cadvisor"))?,
+        ),
         ("Mesh proxy", proxy),
     ];
     cluster.down()?;

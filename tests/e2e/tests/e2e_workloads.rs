@@ -100,12 +100,9 @@ spec:
     ))?;
     wait_for_job(kubectl, "each")?;
     let logs = kubectl.ok(&["logs", "-l", "job-name=each", "--tail=-1"])?;
-    let output_text: BTreeSet<&str> = logs.lines().collect();
+    let log_lines: BTreeSet<&str> = logs.lines().collect();
     let all = ["0 of each-0", "1 of each-1", "2 of each-2", "3 of each-3"];
-    ensure!(
-        output_text == all.into(),
-        "expected each index once: {logs}"
-    );
+    ensure!(log_lines == all.into(), "expected each index once: {logs}");
     let table = kubectl.ok(&["get", "job", "each", "--no-headers"])?;
     ensure!(
         table.contains("Complete") && table.contains("4/4"),

@@ -201,15 +201,15 @@ fn merge_items(
         .unzip();
     let mut positions = positions(identities);
     for item in additions {
-        let requested = key_of(item, key)?.to_string();
-        let position = positions.get(&requested).copied();
+        let merge_key_value = key_of(item, key)?.to_string();
+        let position = positions.get(&merge_key_value).copied();
         match position.map(|index| (index, merged[index].take())) {
             Some((index, Value::Object(existing))) => {
                 merged[index] = Value::Object(merge_map(existing, item, item_fields, budget)?);
             }
             Some((index, _)) => merged[index] = Value::Object(strip_map_directives(item)),
             None => {
-                positions.insert(requested, merged.len());
+                positions.insert(merge_key_value, merged.len());
                 merged.push(Value::Object(strip_map_directives(item)));
             }
         }

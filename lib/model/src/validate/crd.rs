@@ -279,9 +279,9 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid(PATH, json!(stored), detail));
         }
     }
-    let supported: BTreeSet<_> = versions.iter().map(|it| it["name"].as_str()).collect();
+    let version_names: BTreeSet<_> = versions.iter().map(|it| it["name"].as_str()).collect();
     for (index, version) in stored.iter().enumerate() {
-        if supported.contains(&version.as_str()) {
+        if version_names.contains(&version.as_str()) {
             continue;
         }
         let input = version.as_str().unwrap_or("");

@@ -365,10 +365,10 @@ pub fn taints(list: &Value, path: &str, errors: &mut Errors) {
         }
         one_of(taint, &path, "effect", &EFFECTS, errors);
         if !seen.insert((key, effect)) {
-            let detail = FieldError::duplicate(path, taint.clone());
+            let error = FieldError::duplicate(path, taint.clone());
             errors.push(FieldError {
                 detail: "taints must be unique by key and effect pair".to_owned(),
-                ..detail
+                ..error
             });
         }
     }

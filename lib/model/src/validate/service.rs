@@ -202,11 +202,12 @@ pub fn ip_families(spec: &Value, errors: &mut Errors) {
                 errors.push(list_error(
                     "may specify no more than one IP for each IP family",
                 ));
-            } else if let Some(families) = families.get(index).and_then(Value::as_str)
-                && families != family
+            } else if let Some(expected_family) = families.get(index).and_then(Value::as_str)
+                && expected_family != family
             {
-                let detail =
-                    format!("expected an {families} value as indicated by `ipFamilies[{index}]`");
+                let detail = format!(
+                    "expected an {expected_family} value as indicated by `ipFamilies[{index}]`"
+                );
                 errors.push(FieldError::invalid(field, address, detail));
             }
             continue;

@@ -73,10 +73,10 @@ impl FakePlugin {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let service = service.clone();
-                let response = service_fn(move |request| service.clone().call(request));
+                let http_service = service_fn(move |request| service.clone().call(request));
                 tokio::spawn(async move {
                     let _ = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
-                        .serve_connection(TokioIo::new(stream), response)
+                        .serve_connection(TokioIo::new(stream), http_service)
                         .await;
                 });
             }

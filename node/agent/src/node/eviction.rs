@@ -246,11 +246,11 @@ mod tests {
         let bytes = || DiskUsage::default().bytes(directory.path());
         let empty = bytes();
         std::fs::write(nested.join("file"), vec![1; 1 << 20]).expect("write a file");
-        let container = bytes();
-        assert!(container >= empty + (1 << 20), "{empty} {container}");
+        let with_file = bytes();
+        assert!(with_file >= empty + (1 << 20), "{empty} {with_file}");
         std::fs::hard_link(nested.join("file"), nested.join("again")).expect("create a hard link");
         std::os::unix::fs::symlink("/", nested.join("out")).expect("create a symlink");
-        assert!(bytes() < container + (1 << 19));
+        assert!(bytes() < with_file + (1 << 19));
         assert_eq!(DiskUsage::default().bytes(&nested.join("none")), 0);
     }
 }

@@ -189,8 +189,8 @@ async fn try_start(
     edits.named.extend(claimed.map_err(StartFailure::Config)?);
     cdi::resolve(&mut edits, &cdi::DIRECTORIES, &manager.context.config.data).map_err(create)?;
     let log = context.directory.log(&spec.name, attempt);
-    let termination_message = context.directory.termination_log(&spec.name, attempt);
-    prepare_files(&log, &termination_message).map_err(|error| create(error.to_string()))?;
+    let termination_log_path = context.directory.termination_log(&spec.name, attempt);
+    prepare_files(&log, &termination_log_path).map_err(|error| create(error.to_string()))?;
     let runtime_spec = container::build_spec(
         manager,
         &context.pod,

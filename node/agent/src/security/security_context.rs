@@ -129,10 +129,10 @@ pub(crate) fn target_pid_namespace(
         .map_err(|error| StartFailure::Create(error.to_string()))?;
     let process = all.into_iter().find_map(|status| {
         let label = |name: &str| status.spec.labels.get(name).map(String::as_str);
-        let requested = label("io.kubernetes.pod.uid") == Some(uid)
+        let is_target = label("io.kubernetes.pod.uid") == Some(uid)
             && label("io.kubernetes.container.name") == Some(target);
         match status.state {
-            ContainerState::Running { pid, .. } if requested => Some(pid),
+            ContainerState::Running { pid, .. } if is_target => Some(pid),
             _ => None,
         }
     });

@@ -234,12 +234,15 @@ mod tests {
             mount(Some(&disk), point, none, MsFlags::MS_BIND, none).unwrap();
         }
         let pod = PodDirectory::new(data, "u");
-        let removed = || (remove(data, &volume).is_ok(), pod.remove().is_ok());
-        let while_mounted = removed();
+        let try_remove = || (remove(data, &volume).is_ok(), pod.remove().is_ok());
+        let while_mounted = try_remove();
         for point in &points {
             umount(point).unwrap();
         }
-        assert_eq!((while_mounted, removed()), ((false, false), (true, true)));
+        assert_eq!(
+            (while_mounted, try_remove()),
+            ((false, false), (true, true))
+        );
         assert!(disk.join("rows").exists());
     }
 }

@@ -53,8 +53,8 @@ impl Reader<'_> {
         for name in names {
             self.file(&host_path.join(&name), &path.join(&name))?;
         }
-        let is_mount_point = |mounted: &PathBuf| mounted.starts_with(path);
-        let has_mount_points = self.mounted.iter().any(is_mount_point);
+        let is_under_path = |mounted: &PathBuf| mounted.starts_with(path);
+        let has_mount_points = self.mounted.iter().any(is_under_path);
         let is_empty = self.files.len() == before;
         match lower {
             Some(found) => {

@@ -68,7 +68,7 @@ pub(crate) fn match_sources(
                 .for_each(|candidate| candidate.push(part));
             continue;
         }
-        let expected_name = pattern::name(part)?;
+        let name_pattern = pattern::name(part)?;
         let mut next = Vec::new();
         for candidate in candidates {
             let directory = from.resolve(&candidate)?;
@@ -77,7 +77,7 @@ pub(crate) fn match_sources(
                 .map_err(|e| format!("/{}: {e}", candidate.display()))?;
             let matching = names
                 .iter()
-                .filter(|name| expected_name.is_match(&name.to_string_lossy()));
+                .filter(|name| name_pattern.is_match(&name.to_string_lossy()));
             next.extend(matching.map(|name| candidate.join(name)));
             if next.len() > MAX_MATCHES {
                 return Err(format!(

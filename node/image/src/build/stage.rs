@@ -292,9 +292,9 @@ impl StageBuilder {
             builder.source_date_epoch,
             self.parent_diff_ids(),
         ));
-        let read = digest.clone();
+        let expected_digest = digest.clone();
         let files = move || match pack::digest_of(&files) {
-            Ok(now) if now == read => Ok(files),
+            Ok(now) if now == expected_digest => Ok(files),
             _ => {
                 Err("a source file changed while it was being read; run the build again".to_owned())
             }

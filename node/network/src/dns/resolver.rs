@@ -387,10 +387,10 @@ fn ptr_records(
     kind: RecordType,
     names: &[Vec<String>],
 ) -> (ResponseCode, Vec<Record>, Vec<Record>) {
-    let selected = kind == RecordType::PTR || kind == RecordType::ANY;
+    let wants_ptr = kind == RecordType::PTR || kind == RecordType::ANY;
     let targets = names
         .iter()
-        .filter(|_| selected)
+        .filter(|_| wants_ptr)
         .filter_map(|relative| name_in_domain(snapshot, relative.iter().map(String::as_str)));
     let answers = targets.map(|target| record(name, RData::PTR(PTR(target))));
     (ResponseCode::NoError, answers.collect(), Vec::new())

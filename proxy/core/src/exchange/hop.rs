@@ -363,24 +363,27 @@ fn append_via(headers: &mut Headers, via: Option<&str>) {
 }
 
 fn client_certificate(connection: &Connection, headers: &mut Headers) {
-    let entry = connection.peer_certificate.as_ref();
-    match (connection.hcm.forward_client_cert, entry) {
+    let client_cert = connection.peer_certificate.as_ref();
+    match (connection.hcm.forward_client_cert, client_cert) {
         (ForwardClientCert::AlwaysForwardOnly, _) | (ForwardClientCert::ForwardOnly, Some(_)) => {}
-        (ForwardClientCert::AppendForward, Some(entry)) => {
+        (ForwardClientCert::AppendForward, Some(client_cert)) => {
             let name = CLIENT_CERT;
             let both = crate::head::joined(headers, &name)
                 .and_then(|before| {
-                    entry
+                    client_cert
                         .forwarded
                         .to_str()
                         .ok()
-                        .map(|entry| format!("{before},{entry}"))
+                        .map(|client_cert| format!("{before},{client_cert}"))
                 })
                 .and_then(|both| HeaderValue::from_str(&both).ok());
-            headers.insert(CLIENT_CERT, both.unwrap_or_else(|| entry.forwarded.clone()));
+            headers.insert(
+                CLIENT_CERT,
+                both.unwrap_or_else(|| client_cert.forwarded.clone()),
+            );
         }
-        (ForwardClientCert::SanitizeSet, Some(entry)) => {
-            headers.insert(CLIENT_CERT, entry.forwarded.clone());
+        (ForwardClientCert::SanitizeSet, Some(client_cert)) => {
+            headers.insert(CLIENT_CERT, client_cert.forwarded.clone());
         }
         _ => drop(headers.remove(&CLIENT_CERT)),
     }

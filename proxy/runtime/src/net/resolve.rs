@@ -138,14 +138,14 @@ impl Resolver {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
-        let complete = format!("{name}.");
+        let fqdn = format!("{name}.");
         let searched = self
             .search
             .iter()
             .map(|domain| format!("{name}.{}.", domain.trim_matches('.')));
         let mut names: Vec<String> = searched.collect();
         let first = name.matches('.').count() >= self.ndots;
-        names.insert(if first { 0 } else { names.len() }, complete);
+        names.insert(if first { 0 } else { names.len() }, fqdn);
         names
     }
 
@@ -271,9 +271,9 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
     stream.write_all(&length.to_be_bytes()).await?;
     stream.write_all(&bytes).await?;
     let length = stream.read_u16().await?;
-    let mut complete = vec![0; length.into()];
-    stream.read_exact(&mut complete).await?;
-    let message = Message::from_vec(&complete).map_err(io::Error::other)?;
+    let mut tcp_response = vec![0; length.into()];
+    stream.read_exact(&mut tcp_response).await?;
+    let message = Message::from_vec(&tcp_response).map_err(io::Error::other)?;
     match matches_query(&query, &message) {
         true => Ok(message),
         false => Err(io::Error::other(format!(

@@ -225,9 +225,9 @@ impl ResourceStore {
     }
 
     fn cluster_ready(&self, cluster: &Cluster) -> bool {
-        let endpoints =
+        let has_endpoints =
             cluster.kind != ClusterKind::Eds || self.has(Kind::Endpoint, cluster.endpoints_name());
-        endpoints
+        has_endpoints
             && cluster_secrets(cluster)
                 .iter()
                 .all(|name| self.has(Kind::Secret, name))

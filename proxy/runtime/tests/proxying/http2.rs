@@ -212,7 +212,7 @@ fn drain_sends_goaway_and_finishes_streams() {
         )
         .await;
         let mut sender = connect(&proxy).await;
-        let tasks = tokio::task::spawn_local({
+        let in_flight = tokio::task::spawn_local({
             let mut sender = sender.clone();
             async move { sender.send_request(request("/", "")).await }
         });
@@ -221,7 +221,7 @@ fn drain_sends_goaway_and_finishes_streams() {
         }
         proxy.drain.start();
         gate.notify_one();
-        let reply = tasks.await.expect("task").expect("response");
+        let reply = in_flight.await.expect("task").expect("response");
         assert_eq!(
             reply.into_body().collect().await.expect("body").to_bytes(),
             "late"

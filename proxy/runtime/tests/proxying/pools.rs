@@ -60,11 +60,11 @@ fn streams_over_connection_limit_open_another_connection() {
         back.http.protocol = HttpProtocol::Http2;
         back.http.http2.max_concurrent_streams = Some(2);
         // The upstream responds only after all requests have arrived.
-        let all = Rc::new(Barrier::new(CONCURRENT_REQUESTS));
+        let barrier = Rc::new(Barrier::new(CONCURRENT_REQUESTS));
         let service = hyper::service::service_fn(move |_| {
-            let all = all.clone();
+            let barrier = barrier.clone();
             async move {
-                all.wait().await;
+                barrier.wait().await;
                 Ok::<_, Infallible>(http::Response::new(Empty::<Bytes>::new()))
             }
         });

@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn local_endpoint_addresses_are_rejected() {
-        for is_forbidden in [
+        for forbidden_address in [
             "127.0.0.1",
             "169.254.0.9",
             "0.0.0.0",
@@ -248,9 +248,9 @@ mod tests {
             "name",
         ] {
             assert_eq!(
-                check_host(is_forbidden).unwrap_err().code,
+                check_host(forbidden_address).unwrap_err().code,
                 400,
-                "{is_forbidden}"
+                "{forbidden_address}"
             );
         }
         assert!(check_host("192.0.2.1").is_ok());

@@ -87,7 +87,7 @@ fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
     let lower = |part: &[u8]| String::from_utf8_lossy(part).to_ascii_lowercase();
     let mut at = word(1, b"/>");
     let element = lower(&text[1..at]);
-    let needle = URL_ATTRIBUTES
+    let url_attributes = URL_ATTRIBUTES
         .binary_search_by(|(name, _)| (*name).cmp(&element))
         .map_or(&[][..], |index| URL_ATTRIBUTES[index].1);
     out.extend_from_slice(&text[..at]);
@@ -128,7 +128,7 @@ fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
         let address = &text[value..end];
         let to = std::str::from_utf8(address)
             .ok()
-            .filter(|_| needle.contains(&name.as_str()))
+            .filter(|_| url_attributes.contains(&name.as_str()))
             .and_then(|address| rewrite_url(address, prefix));
         out.extend_from_slice(to.as_deref().map_or(address, str::as_bytes));
         at = end;

@@ -136,8 +136,8 @@ pub(crate) async fn get(usage: &ResourceMetrics, target: &Target) -> Result<Docu
     usage.store.ensure_fresh(Freshness::Any).await?;
     let key = source(&target.kind).key(target.namespace(), &target.name);
     let object = usage.store.read_value(&key)?;
-    let queries = object.and_then(|object| MetricsQuery::of(&target.kind, &object));
-    let mut results = collect_metrics(usage, queries.into_iter().collect()).await?;
+    let query = object.and_then(|object| MetricsQuery::of(&target.kind, &object));
+    let mut results = collect_metrics(usage, query.into_iter().collect()).await?;
     let missing = || Status::not_found(&target.kind, &target.name);
     results.pop().ok_or_else(missing)
 }
@@ -247,11 +247,11 @@ async fn collect_metrics(
         .filter_map(std::future::ready)
         .collect()
         .await;
-    let result = |queries: MetricsQuery| {
+    let to_document = |queries: MetricsQuery| {
         let used = cached.get(&queries.node)?;
         queries.with_usage(used).map(Document::Value)
     };
-    Ok(queries.into_iter().filter_map(result).collect())
+    Ok(queries.into_iter().filter_map(to_document).collect())
 }
 
 fn is_ready(store: &Store, node: &str) -> Result<bool, Status> {

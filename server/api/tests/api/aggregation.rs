@@ -265,12 +265,12 @@ async fn extension_api_server_serves_its_group() {
         .get(&format!("{TABS}/none"))
         .await
         .assert_error(404, "NotFound", "");
-    let node_tls = cluster
+    let fetched = cluster
         .api
         .fetch_from_group("example.com", "namespaces/default/tabs", &[]);
-    let node_tls = node_tls.await.unwrap().unwrap();
+    let fetched = fetched.await.unwrap().unwrap();
     assert_eq!(
-        node_tls["items"][0]["metadata"]["name"],
+        fetched["items"][0]["metadata"]["name"],
         "system:kube-aggregator"
     );
     assert_eq!(
@@ -290,8 +290,8 @@ async fn extension_api_server_serves_its_group() {
     assert_eq!(resources["resources"][0]["name"], "tabs");
     let index = cluster.get("/openapi/v3").await.ok();
     let url = index["paths"]["apis/example.com/v1"]["serverRelativeURL"].as_str();
-    let node_tls = cluster.get(url.unwrap()).await.ok();
-    assert_eq!(node_tls, json!({"openapi": "3.0.0"}));
+    let openapi_document = cluster.get(url.unwrap()).await.ok();
+    assert_eq!(openapi_document, json!({"openapi": "3.0.0"}));
     let merged = cluster.get("/openapi/v2").await.ok();
     assert!(merged["definitions"].get("com.example.Tab").is_some());
     assert!(

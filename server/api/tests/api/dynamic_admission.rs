@@ -160,9 +160,9 @@ async fn hung_webhook_blocks_only_matching_requests() {
         "roleRef": {"kind": "ClusterRole", "name": "cluster-admin", "apiGroup": "rbac.authorization.k8s.io"}});
     let bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
     cluster.call("POST", bindings, role).await.ok();
-    let mut requests = map("asked");
-    requests["metadata"]["labels"] = json!({"ask": "yes"});
-    let waits = cluster.as_user(&user, "POST", MAPS, requests);
+    let mut labelled_map = map("asked");
+    labelled_map["metadata"]["labels"] = json!({"ask": "yes"});
+    let waits = cluster.as_user(&user, "POST", MAPS, labelled_map);
     let started = tokio::time::Instant::now();
     let passes = async {
         let passed = cluster.as_user(&user, "POST", MAPS, map("other")).await;

@@ -85,7 +85,7 @@ async fn object_is_served_in_every_version() {
             version(&created)
         ))
         .await;
-    let mut current = cluster
+    let mut watcher = cluster
         .watch(&format!(
             "{}?watch=true&resourceVersion={}",
             path("v1", "virtualservices"),
@@ -102,7 +102,7 @@ async fn object_is_served_in_every_version() {
         .ok();
     for (watch, expected) in [
         (&mut watch, "networking.istio.io/v1alpha3"),
-        (&mut current, "networking.istio.io/v1"),
+        (&mut watcher, "networking.istio.io/v1"),
     ] {
         let (event_type, seen) = watch.next().await.unwrap();
         assert_eq!(event_type, "MODIFIED");
@@ -314,11 +314,11 @@ async fn discovery_lists_three_versions_and_prefers_v1() {
     assert!(policy.get("tcp").is_some());
     let delay = &definitions["io.istio.networking.HTTPFaultDelay"]["properties"];
     assert!(delay["percentage"].get("type").is_none());
-    let current = cluster
+    let openapi_document = cluster
         .get("/openapi/v3/apis/networking.istio.io/v1")
         .await
         .ok();
-    let schemas = &current["components"]["schemas"];
+    let schemas = &openapi_document["components"]["schemas"];
     let rule = &schemas["io.istio.networking.v1.DestinationRule"];
     assert_eq!(
         rule["x-kubernetes-group-version-kind"],
@@ -472,9 +472,9 @@ async fn mesh_token_is_valid_only_for_xds() {
         .call("POST", accounts, json!({"metadata": {"name": "web"}}))
         .await
         .ok();
-    let expected = json!({"spec": {"audiences": ["istio-ca"], "expirationSeconds": 3600}});
+    let token_request = json!({"spec": {"audiences": ["istio-ca"], "expirationSeconds": 3600}});
     let response = cluster
-        .call("POST", &format!("{accounts}/web/token"), expected)
+        .call("POST", &format!("{accounts}/web/token"), token_request)
         .await
         .ok();
     let bearer = format!("Bearer {}", response["status"]["token"].as_str().unwrap());

@@ -456,8 +456,8 @@ async fn ip_cannot_be_both_reserved_and_allocated() {
         .assert_error(422, "Invalid", "valid IP address");
     for last in 3..=6 {
         let address = format!("10.43.0.{last}");
-        let with_ip = create(&format!("s{last}"), json!({"clusterIP": address}));
-        let (one, other) = tokio::join!(reserve(&address), with_ip);
+        let create_service = create(&format!("s{last}"), json!({"clusterIP": address}));
+        let (one, other) = tokio::join!(reserve(&address), create_service);
         let rejected = [one, other].map(|response| response.body["kind"] == "Status");
         assert_ne!(rejected[0], rejected[1], "{address}");
     }

@@ -52,11 +52,11 @@ impl Server {
                         let respond = respond.clone();
                         async move {
                             let body = request.into_body().collect().await.unwrap().to_bytes();
-                            let Some(respond) = respond(serde_json::from_slice(&body).unwrap())
+                            let Some(reply) = respond(serde_json::from_slice(&body).unwrap())
                             else {
                                 return std::future::pending().await;
                             };
-                            let body = Full::new(Bytes::from(respond.to_string()));
+                            let body = Full::new(Bytes::from(reply.to_string()));
                             Ok::<_, Infallible>(Response::new(body))
                         }
                     });

@@ -133,8 +133,8 @@ fn authenticated(name: matcher::StringMatcher) -> rbac::Principal {
 }
 
 fn in_namespace(value: &str) -> rbac::Principal {
-    let spec = format!(".*/ns/{}/.*", wildcard_regex(value));
-    authenticated(text_match(MatchPattern::SafeRegex(regex(&spec))))
+    let pattern = format!(".*/ns/{}/.*", wildcard_regex(value));
+    authenticated(text_match(MatchPattern::SafeRegex(regex(&pattern))))
 }
 
 fn principal(value: &str) -> rbac::Principal {

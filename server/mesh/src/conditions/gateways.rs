@@ -224,13 +224,13 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                     .iter()
                     .filter(|(other, _)| other.namespace == key.namespace && *other != key);
                 for (other, other_sidecar) in others {
-                    let Some(other_value) = &other_sidecar.spec.workload_selector else {
+                    let Some(other_selector) = &other_sidecar.spec.workload_selector else {
                         continue;
                     };
                     let both = view.pods.values().find(|pod| {
                         pod.namespace == key.namespace
                             && selects(&selector.labels, &pod.labels)
-                            && selects(&other_value.labels, &pod.labels)
+                            && selects(&other_selector.labels, &pod.labels)
                     });
                     if let Some(pod) = both {
                         object_findings.add(
@@ -317,12 +317,12 @@ fn entries(mesh: &Mesh, found: &mut Vec<Finding>) {
                     continue;
                 }
                 let clash = object.spec.ports.iter().find_map(|port| {
-                    let other_value = other.port(port.number)?;
+                    let other_port = other.port(port.number)?;
                     let declared = Protocol::parse(&port.protocol);
-                    (other_value.protocol != declared).then_some((
+                    (other_port.protocol != declared).then_some((
                         port.number,
                         declared,
-                        other_value.protocol,
+                        other_port.protocol,
                     ))
                 });
                 if let Some((number, protocol, other_value)) = clash {

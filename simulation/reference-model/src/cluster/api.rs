@@ -190,12 +190,12 @@ impl World {
     /// Returns true if another Service already has one of this Service's load balancer IPs. The real API server
     /// prevents such conflicts by reserving a storage key for each IP in the same transaction as the status update.
     fn has_address_conflict(&self, id: &Id, service: &Value) -> bool {
-        let requested = metallb::allocated_ips(service);
+        let own_ips = metallb::allocated_ips(service);
         let others = self.objects.iter();
         let mut others = others.filter(|(other, _)| other.0 == *kinds::SERVICE && *other != id);
         others.any(|(_, other)| {
             let allocated = metallb::allocated_ips(other);
-            requested.iter().any(|address| allocated.contains(address))
+            own_ips.iter().any(|address| allocated.contains(address))
         })
     }
 

@@ -50,13 +50,13 @@ async fn accept(listener: std::net::TcpListener, served: Arc<AtomicU64>) {
             continue;
         };
         let served = served.clone();
-        let result = hyper::service::service_fn(move |_| {
+        let handler = hyper::service::service_fn(move |_| {
             served.fetch_add(1, Ordering::Relaxed);
             async { Ok::<_, Infallible>(Response::new(Full::new(Bytes::from_static(b"served\n")))) }
         });
         tokio::spawn(async move {
             let _ = hyper::server::conn::http1::Builder::new()
-                .serve_connection(TokioIo::new(stream), result)
+                .serve_connection(TokioIo::new(stream), handler)
                 .await;
         });
     }

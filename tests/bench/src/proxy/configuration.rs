@@ -138,7 +138,7 @@ pub fn envoy(ports: &Ports) -> String {
         }
         cluster
     };
-    let bytes = json!({"name": "tcp", "address": socket(ports.tcp), "filter_chains": [{"filters": [{
+    let tcp_listener = json!({"name": "tcp", "address": socket(ports.tcp), "filter_chains": [{"filters": [{
         "name": "envoy.filters.network.tcp_proxy",
         "typed_config": {
             "@type": "type.googleapis.com/envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy",
@@ -146,7 +146,7 @@ pub fn envoy(ports: &Ports) -> String {
     json!({
         "admin": {"address": socket(ports.admin)},
         "static_resources": {
-            "listeners": [manager(ports.http1, "HTTP1", "one"), manager(ports.http2, "HTTP2", "two"), bytes],
+            "listeners": [manager(ports.http1, "HTTP1", "one"), manager(ports.http2, "HTTP2", "two"), tcp_listener],
             "clusters": [back("one", UPSTREAM_HTTP1, false), back("two", UPSTREAM_HTTP2, true)],
         },
     })
@@ -315,7 +315,7 @@ pub fn upstream_cluster(name: &str, port: u16, http2: bool) -> cluster::Cluster 
 /// Returns the equivalent configuration in the format of `trireme-proxy static`.
 pub fn trireme(ports: &Ports) -> Vec<u8> {
     use http::http_connection_manager::CodecType;
-    let bytes = tcp::TcpProxy {
+    let tcp_config = tcp::TcpProxy {
         stat_prefix: "tcp".into(),
         cluster_specifier: Some(tcp::tcp_proxy::ClusterSpecifier::Cluster("one".into())),
         ..tcp::TcpProxy::default()
@@ -330,7 +330,7 @@ pub fn trireme(ports: &Ports) -> Vec<u8> {
                 "tcp",
                 ports.tcp,
                 "envoy.filters.network.tcp_proxy",
-                pack(&bytes),
+                pack(&tcp_config),
             )),
         ],
         ..DiscoveryResponse::default()

@@ -61,8 +61,8 @@ fn kubectl_with_credentials(cluster: &Cluster, name: &str, credentials: Value) -
 }
 
 fn whoami(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
-    let input = [arguments, &["auth", "whoami"]].concat();
-    Ok(kubectl.json(&input)?["status"]["userInfo"].clone())
+    let whoami_args = [arguments, &["auth", "whoami"]].concat();
+    Ok(kubectl.json(&whoami_args)?["status"]["userInfo"].clone())
 }
 
 fn create_csr(cluster: &Cluster, name: &str, subject: &str, usage: &str) -> Result<()> {
@@ -263,12 +263,12 @@ impl Issuer {
         // Pick a free port. Another process could take it before the server binds it.
         let address = TcpListener::bind(format!("{gateway}:0"))?.local_addr()?;
         let url = format!("https://{address}");
-        let issuer_config = json!({"issuer": url, "jwks_uri": format!("{url}/keys.json")});
-        let identity = directory.join(".well-known");
-        std::fs::create_dir_all(&identity)?;
+        let discovery_document = json!({"issuer": url, "jwks_uri": format!("{url}/keys.json")});
+        let well_known_dir = directory.join(".well-known");
+        std::fs::create_dir_all(&well_known_dir)?;
         std::fs::write(
-            identity.join("openid-configuration"),
-            issuer_config.to_string(),
+            well_known_dir.join("openid-configuration"),
+            discovery_document.to_string(),
         )?;
         std::fs::write(directory.join("keys.json"), keys.to_string())?;
         let server = Command::new("openssl")

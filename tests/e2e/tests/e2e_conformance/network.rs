@@ -231,12 +231,12 @@ fn status(context: &CaseContext) -> Result<()> {
         &services.dynamic().get("balanced/status")?,
         &json!({"kind": "Service"}),
     )?;
-    let address = json!({"metadata": {"annotations": {"seen": "true"}}, "status": {"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}}});
-    services.patch_and_verify(&created, "/status", MERGE, &address)?;
-    expect_event(&mut watch, "MODIFIED", &address)?;
+    let status_patch = json!({"metadata": {"annotations": {"seen": "true"}}, "status": {"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}}});
+    services.patch_and_verify(&created, "/status", MERGE, &status_patch)?;
+    expect_event(&mut watch, "MODIFIED", &status_patch)?;
     let expected = json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "reason": "Test", "message": "by a client"}]}});
     services.set("balanced/status", &expected)?;
-    expect_event(&mut watch, "MODIFIED", &with(address, expected))?;
+    expect_event(&mut watch, "MODIFIED", &with(status_patch, expected))?;
     // This is how Go serializes a Service that has only a label.
     let label = json!({"metadata": {"labels": {"stage": "patched"}}, "spec": {}, "status": {"loadBalancer": {}}});
     services.patch_and_verify(&created, "", STRATEGIC, &label)?;

@@ -237,14 +237,17 @@ impl Fixture {
         let ((name, node), _) = eventually("a VolumeAttachment is created", TIMEOUT, || {
             let all = self.kubectl.json(&["get", "volumeattachments"])?;
             let mut all = all["items"].as_array().into_iter().flatten();
-            let expected = all.find(|it| it["spec"]["source"]["persistentVolumeName"] == volume);
-            let expected = expected.context("no VolumeAttachment for the volume")?;
+            let volume_attachment =
+                all.find(|it| it["spec"]["source"]["persistentVolumeName"] == volume);
+            let volume_attachment =
+                volume_attachment.context("no VolumeAttachment for the volume")?;
             let text = |value: &Value| value.as_str().map(str::to_owned);
-            let name =
-                text(&expected["metadata"]["name"]).context("VolumeAttachment has no name")?;
+            let name = text(&volume_attachment["metadata"]["name"])
+                .context("VolumeAttachment has no name")?;
             Ok((
                 name,
-                text(&expected["spec"]["nodeName"]).context("VolumeAttachment has no node")?,
+                text(&volume_attachment["spec"]["nodeName"])
+                    .context("VolumeAttachment has no node")?,
             ))
         })?;
         let attached =
@@ -318,8 +321,8 @@ impl Fixture {
             let flags = ["--type=merge", "-p", &change.to_string()];
             self.kubectl.ok(&[&["patch"][..], target, &flags].concat())
         };
-        let expected = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
-        patch(&["pvc", claim], &expected)?;
+        let resize_patch = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
+        patch(&["pvc", claim], &resize_patch)?;
         self.wait_for_description("pvc", claim, "ExternalExpanding")?;
         let capacity = json!({"spec": {"capacity": {"storage": "2Gi"}}});
         patch(&["pv", volume], &capacity)?;

@@ -207,8 +207,8 @@ fn expressions(value: &Value) -> Vec<&str> {
 /// underscore. Function names and Grafana variables are excluded.
 fn names(text: &str) -> impl Iterator<Item = &str> {
     let is_separator = |letter: char| !letter.is_alphanumeric() && !"_$".contains(letter);
-    let expected = text.split_inclusive(is_separator);
-    expected
+    let words = text.split_inclusive(is_separator);
+    words
         .filter(|word| word.contains('_') && !word.starts_with('$') && !word.ends_with('('))
         .map(move |word| word.trim_end_matches(is_separator))
 }

@@ -50,8 +50,9 @@ async fn serve(socket: &UdpSocket, address: IpAddr, deleted: &AtomicBool) -> Res
 
 fn deleted() -> Case {
     let configuration = |scope: &CaseScope| {
-        let name = json!({ "address": "api.oracle.test", "port_value": scope.hosts[0].port() });
-        let hosts = json!([{ "lb_endpoints": [{ "endpoint": { "address": { "socket_address": name } } }] }]);
+        let dns_address =
+            json!({ "address": "api.oracle.test", "port_value": scope.hosts[0].port() });
+        let hosts = json!([{ "lb_endpoints": [{ "endpoint": { "address": { "socket_address": dns_address } } }] }]);
         let dns_settings = json!({ "type": "STRICT_DNS", "dns_lookup_family": "V4_ONLY", "dns_refresh_rate": "1s" });
         one_route(
             scope,

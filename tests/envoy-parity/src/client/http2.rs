@@ -62,8 +62,8 @@ where
 
 fn to_hyper_request(request: &Request, http2: bool) -> Result<http::Request<Full<Bytes>>> {
     let header_value = |name: &str| {
-        let mut header_value = request.headers.iter().filter(|(key, _)| key == name);
-        header_value.next().map(|(_, value)| value.as_str())
+        let mut matching_headers = request.headers.iter().filter(|(key, _)| key == name);
+        matching_headers.next().map(|(_, value)| value.as_str())
     };
     let host = header_value("host").context("the request has no host header")?;
     let target = match http2 {

@@ -602,10 +602,10 @@ fn state(object: &Value) -> &'static str {
 }
 
 fn duration(status: &Value, now: jiff::Timestamp) -> String {
-    let values_path = |field: &str| status[field].as_str()?.parse::<jiff::Timestamp>().ok();
-    match values_path("startTime") {
+    let timestamp = |field: &str| status[field].as_str()?.parse::<jiff::Timestamp>().ok();
+    match timestamp("startTime") {
         Some(started) => human_duration(
-            values_path("completionTime")
+            timestamp("completionTime")
                 .unwrap_or(now)
                 .duration_since(started),
         ),

@@ -265,12 +265,12 @@ mod tests {
     #[test]
     fn volume_and_class_are_set_once_and_bound_claims_expand() {
         let plain = claim(&json!({}), "Pending");
-        let class_name = claim(
+        let with_class = claim(
             &json!({"volumeName": "v", "storageClassName": "fast"}),
             "Pending",
         );
-        assert_eq!(invalid_fields(&class_name, &plain), Vec::<String>::new());
-        assert_eq!(invalid_fields(&plain, &class_name), ["spec"]);
+        assert_eq!(invalid_fields(&with_class, &plain), Vec::<String>::new());
+        assert_eq!(invalid_fields(&plain, &with_class), ["spec"]);
         let size = |size: &str| json!({"resources": {"requests": {"storage": size}}});
         let larger = claim(&size("2Gi"), "Pending");
         assert_eq!(invalid_fields(&larger, &plain), ["spec"]);

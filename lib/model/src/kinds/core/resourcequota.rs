@@ -213,8 +213,8 @@ mod tests {
     fn validation_errors(spec: Value) -> Vec<String> {
         let mut errors = Errors::new();
         ResourceQuota.validate(&json!({"spec": spec}), &mut errors);
-        let reported_value = |error: &FieldError| format!("{}: {}", error.field, error.detail);
-        errors.iter().map(reported_value).collect()
+        let format_error = |error: &FieldError| format!("{}: {}", error.field, error.detail);
+        errors.iter().map(format_error).collect()
     }
 
     #[test]

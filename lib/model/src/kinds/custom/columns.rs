@@ -119,10 +119,10 @@ mod tests {
     fn columns_stop_at_first_invalid_path() {
         let columns = json!([{"name": "A", "type": "string", "jsonPath": ".a"},
             {"name": "B", "type": "string", "jsonPath": ".b["}, {"name": "C", "type": "string", "jsonPath": ".c"}]);
-        let parse_column = PrinterColumn::read(&columns);
-        assert_eq!(parse_column.len(), 1);
+        let parsed = PrinterColumn::read(&columns);
+        assert_eq!(parsed.len(), 1);
         assert_eq!(
-            parse_column[0].column().description,
+            parsed[0].column().description,
             "Custom resource definition column (in JSONPath format): .a"
         );
         assert_eq!(PrinterColumn::read(&Value::Null)[0].column().name, "Age");

@@ -78,8 +78,8 @@ impl Rules for StorageClass {
         let parameters = object["parameters"].as_object();
         let count = parameters.map_or(0, serde_json::Map::len);
         if count > MAX_PARAMETERS {
-            let detail = FieldError::too_many("parameters", count, MAX_PARAMETERS);
-            errors.push(detail);
+            let error = FieldError::too_many("parameters", count, MAX_PARAMETERS);
+            errors.push(error);
         }
         if parameters.is_some_and(|parameters| parameters.contains_key("")) {
             let detail = "field can not be empty.";

@@ -140,10 +140,10 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
         let detail = "must be object at the root";
         errors.push(FieldError::invalid(keyword_path("type"), kind, detail));
     }
-    let fields = schema["properties"]
+    let has_properties = schema["properties"]
         .as_object()
         .is_some_and(|it| !it.is_empty());
-    if embedded && !preserves && !fields {
+    if embedded && !preserves && !has_properties {
         let detail = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
         errors.push(FieldError::required(keyword_path("properties"), detail));
     }

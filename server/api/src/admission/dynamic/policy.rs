@@ -148,10 +148,10 @@ pub(super) async fn mutate(
             .matches(data)
         {
             Match::Yes if subject.has_own_type => {
-                let object_type = (subject.kind.plural(), review.subresource());
+                let resource_path = (subject.kind.plural(), review.subresource());
                 Err(format!(
                     "admission policies cannot mutate {}/{}",
-                    object_type.0, object_type.1
+                    resource_path.0, resource_path.1
                 ))
             }
             Match::Yes => policy

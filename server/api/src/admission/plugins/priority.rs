@@ -158,16 +158,16 @@ mod tests {
         let class = json!({"metadata": {"name": "gold"}, "value": 7, "preemptionPolicy": "Never"});
         let mut pod = json!({"spec": {}});
         prioritize(&mut pod, Some(&class)).unwrap();
-        let specified = json!({"spec": {"priority": 7, "preemptionPolicy": "Never", "priorityClassName": "gold"}});
-        assert_eq!(pod, specified);
+        let expected = json!({"spec": {"priority": 7, "preemptionPolicy": "Never", "priorityClassName": "gold"}});
+        assert_eq!(pod, expected);
         prioritize(&mut pod, Some(&class)).unwrap();
-        assert_eq!(pod, specified);
+        assert_eq!(pod, expected);
         for wrong in [
             json!({"spec": {"priority": 8}}),
             json!({"spec": {"preemptionPolicy": "PreemptLowerPriority"}}),
         ] {
-            let reject = prioritize(&mut wrong.clone(), Some(&class)).unwrap_err();
-            assert_eq!(reject.code, 403);
+            let rejection = prioritize(&mut wrong.clone(), Some(&class)).unwrap_err();
+            assert_eq!(rejection.code, 403);
         }
         let mut pod = json!({"spec": {}});
         prioritize(&mut pod, None).unwrap();

@@ -40,7 +40,7 @@ struct AuditId(HeaderValue);
 pub(crate) fn assign_id<B>(request: &mut Request<B>) -> HeaderValue {
     let client_value = text(request.headers(), ID_HEADER);
     let client_value = HeaderValue::from_str(&client_value[..client_value.len().min(MAX_ID_BYTES)]);
-    let name = client_value
+    let audit_id = client_value
         .ok()
         .filter(|client_value| !client_value.is_empty())
         .unwrap_or_else(|| {
@@ -48,8 +48,8 @@ pub(crate) fn assign_id<B>(request: &mut Request<B>) -> HeaderValue {
             HeaderValue::from_str(&crate::request::uid::generate())
                 .unwrap_or(HeaderValue::from_static("-"))
         });
-    request.extensions_mut().insert(AuditId(name.clone()));
-    name
+    request.extensions_mut().insert(AuditId(audit_id.clone()));
+    audit_id
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
@@ -83,15 +83,15 @@ pub(crate) async fn impersonator(
     if !names.any(|name| name.starts_with(IMPERSONATION)) {
         return None;
     }
-    let mut client_value = HeaderMap::new();
+    let mut auth_headers = HeaderMap::new();
     if let Some(authorization) = headers.get(header::AUTHORIZATION) {
-        client_value.insert(header::AUTHORIZATION, authorization.clone());
+        auth_headers.insert(header::AUTHORIZATION, authorization.clone());
     }
     let identity = authenticate::authenticate_request(
         &auditor.authenticator,
         certificate.clone(),
         path,
-        &client_value,
+        &auth_headers,
     );
     identity.await.ok()
 }
@@ -104,10 +104,10 @@ fn entry<B>(
     info: &RequestInfo<'_>,
 ) -> Option<Entry> {
     let uri = request.uri();
-    let name = request.extensions().get::<AuditId>();
-    let name = name.and_then(|name| name.0.to_str().ok());
+    let audit_id = request.extensions().get::<AuditId>();
+    let audit_id = audit_id.and_then(|audit_id| audit_id.0.to_str().ok());
     let origin = Origin {
-        id: name.unwrap_or_default(),
+        id: audit_id.unwrap_or_default(),
         user: original_user.unwrap_or(identity),
         impersonated: original_user.map(|_| identity),
         uri: uri.path_and_query().map_or(uri.path(), |it| it.as_str()),

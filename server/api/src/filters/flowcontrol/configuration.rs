@@ -178,7 +178,7 @@ mod tests {
         let leases = of("coordination.k8s.io", "leases", "kube-node-lease");
         let account = "system:serviceaccount:default:a";
         let accounts = "system:serviceaccounts system:authenticated";
-        let builtin = "system:serviceaccount:kube-system:a";
+        let system_account = "system:serviceaccount:kube-system:a";
         let (node, eve) = ("system:nodes", "system:authenticated");
         for (user, groups, verb, target, expected) in [
             ("root", "system:masters", "get", pods, "exempt/exempt"),
@@ -198,14 +198,14 @@ mod tests {
                 "service-accounts/workload-low",
             ),
             (
-                builtin,
+                system_account,
                 accounts,
                 "list",
                 pods,
                 "kube-system-service-accounts/workload-high",
             ),
             (
-                builtin,
+                system_account,
                 accounts,
                 "update",
                 leases,

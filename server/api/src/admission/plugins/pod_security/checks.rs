@@ -188,11 +188,11 @@ fn app_armor(subject: Subject<'_>, _: u32) -> Option<Violation> {
     let mut bad = |context: &Value| {
         let profile = &context["appArmorProfile"];
         let kind = text(&profile["type"]);
-        let forbidden_value = !profile.is_null() && !matches!(kind, "RuntimeDefault" | "Localhost");
-        if forbidden_value {
+        let is_forbidden = !profile.is_null() && !matches!(kind, "RuntimeDefault" | "Localhost");
+        if is_forbidden {
             values.insert(kind.to_owned());
         }
-        forbidden_value
+        is_forbidden
     };
     let pod = bad(subject.context());
     let names = subject.containers_where(|container| bad(&container["securityContext"]));
@@ -507,11 +507,11 @@ fn seccomp(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     let mut values = BTreeSet::new();
     let mut bad = |context: &Value| {
         let profile = &context["seccompProfile"];
-        let forbidden_value = !profile.is_null() && !is_confined(profile);
-        if forbidden_value {
+        let is_forbidden = !profile.is_null() && !is_confined(profile);
+        if is_forbidden {
             values.insert(text(&profile["type"]).to_owned());
         }
-        forbidden_value
+        is_forbidden
     };
     let pod = bad(subject.context());
     let names = subject.containers_where(|container| bad(&container["securityContext"]));
@@ -553,9 +553,9 @@ fn required_seccomp(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     if subject.is_windows(minor) {
         return None;
     }
-    let forbidden_value = seccomp(subject, minor);
-    if forbidden_value.is_some() || is_confined(&subject.context()["seccompProfile"]) {
-        return forbidden_value;
+    let baseline_violation = seccomp(subject, minor);
+    if baseline_violation.is_some() || is_confined(&subject.context()["seccompProfile"]) {
+        return baseline_violation;
     }
     let names = subject
         .containers_where(|container| container["securityContext"]["seccompProfile"].is_null());

@@ -144,8 +144,9 @@ impl Index {
         pod_references.sort();
         pod_references.dedup();
         let pod_references = pod_references.into_iter().map(|reference| {
-            let index = self.uses.get_key_value(&reference);
-            let reference = index.map_or_else(|| Arc::new(reference), |(index, _)| index.clone());
+            let existing = self.uses.get_key_value(&reference);
+            let reference =
+                existing.map_or_else(|| Arc::new(reference), |(existing, _)| existing.clone());
             let users = self.uses.entry(reference.clone()).or_default();
             *users.entry(node.clone()).or_default() += 1;
             reference
@@ -347,21 +348,21 @@ mod tests {
         let mut index = Index::default();
         let (key, value) = pod("p", "a");
         index.put(&key, &value);
-        let pod_references = |kind, name: &str| index.is_referenced("a", kind, "n", name);
+        let is_used = |kind, name: &str| index.is_referenced("a", kind, "n", name);
         for name in ["pull", "s1", "s2", "s3", "s4", "s5"] {
-            assert!(pod_references(ReferenceKind::Secret, name), "{name}");
-            assert!(!pod_references(ReferenceKind::ConfigMap, name), "{name}");
+            assert!(is_used(ReferenceKind::Secret, name), "{name}");
+            assert!(!is_used(ReferenceKind::ConfigMap, name), "{name}");
         }
         for name in ["c1", "c2", "c3", "c4"] {
-            assert!(pod_references(ReferenceKind::ConfigMap, name), "{name}");
+            assert!(is_used(ReferenceKind::ConfigMap, name), "{name}");
         }
         for name in ["data", "p-scratch"] {
-            assert!(pod_references(ReferenceKind::Claim, name), "{name}");
+            assert!(is_used(ReferenceKind::Claim, name), "{name}");
         }
-        assert!(!pod_references(ReferenceKind::Claim, "scratch"));
-        assert!(pod_references(ReferenceKind::ServiceAccount, "robot"));
-        assert!(!pod_references(ReferenceKind::ServiceAccount, "default"));
-        assert!(!pod_references(ReferenceKind::Secret, "other"));
+        assert!(!is_used(ReferenceKind::Claim, "scratch"));
+        assert!(is_used(ReferenceKind::ServiceAccount, "robot"));
+        assert!(!is_used(ReferenceKind::ServiceAccount, "default"));
+        assert!(!is_used(ReferenceKind::Secret, "other"));
         assert!(!index.is_referenced("b", ReferenceKind::Secret, "n", "s1"));
         assert!(!index.is_referenced("a", ReferenceKind::Secret, "m", "s1"));
     }
