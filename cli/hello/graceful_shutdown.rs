@@ -14,7 +14,8 @@ unsafe extern "C" {
 }
 
 const SIGTERM: i32 = 15;
-/// How long new requests can still arrive: the time for the pod's termination to propagate to nodes and proxies.
+/// How long new requests can still arrive after SIGTERM. This is the time that nodes and proxies need to learn that the
+/// pod is terminating.
 const DRAIN_DELAY: Duration = Duration::from_millis(500);
 /// Interval between checks for in-flight requests. The kubelet's grace period bounds the total wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -272,7 +272,7 @@ fn call(target: &upstream::Target, headers: Vec<(String, String)>) -> Response {
         Err(error) => (
             "502 Unreachable".to_owned(),
             Vec::new(),
-            format!("the upstream cannot be called: {error}\n"),
+            format!("failed to call the upstream: {error}\n"),
         ),
     }
 }

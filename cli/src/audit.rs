@@ -41,8 +41,8 @@ impl Audit {
         })
     }
 
-    /// Returns these flags with absolute paths, for servers with another working directory, or `None` if auditing is
-    /// disabled.
+    /// Returns these flags with absolute paths, so that they can be passed to servers that run in a different working
+    /// directory. Returns `None` if auditing is disabled.
     pub fn absolute(&self) -> Result<Option<Audit>> {
         let Some(log) = &self.audit_log_path else {
             return Ok(None);

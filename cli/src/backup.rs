@@ -94,9 +94,9 @@ pub async fn run(options: Options) -> Result<()> {
             })?;
             let data = data.display();
             println!(
-                "restored {} as the first server of a new cluster: {}\nStart it with `trireme server --data \
-                 {data}`. Other servers and nodes join with an empty data directory and the token that `trireme \
-                 token --data {data}` prints.",
+                "restored {} as the first server of a new cluster: {}\nStart the server with `trireme server \
+                 --data {data}`. Other servers and nodes join with an empty data directory and the token that \
+                 `trireme token --data {data}` prints.",
                 data,
                 describe(&header)
             );

@@ -110,8 +110,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `server` is unhealthy and another server is healthy. The caller then closes the connection so that the
-/// client reconnects.
+/// Waits until `server` is unhealthy and another server is healthy. The caller then closes the relayed connection, so
+/// that the client reconnects and reaches a healthy server.
 async fn wait_for_failover(servers: &watch::Receiver<Vec<Backend>>, server: &Server) {
     loop {
         server.wait_until_unhealthy().await;

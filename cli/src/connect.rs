@@ -1,7 +1,8 @@
 //! Selection of the cluster that a command acts on.
 //!
-//! The order is `--kubeconfig`, `--data`, `KUBECONFIG`, `~/.kube/config`, a pod's service account, and last the cluster that
-//! runs on this machine. A source that is given but unusable is an error, never a reason to try the next one.
+//! The sources are tried in this order: `--kubeconfig`, `--data`, `KUBECONFIG`, `~/.kube/config`, a pod's service
+//! account, and finally the cluster that runs on this machine. If a source is specified but unusable, the command fails
+//! instead of trying the next source.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -75,7 +76,8 @@ impl ClusterFlags {
         self.connect_in(&Environment::from_process([UP_DIRECTORY, SERVER_DIRECTORY]))
     }
 
-    /// Like [`connect`](Self::connect), but on a machine that runs both, a server takes precedence over `trireme up`.
+    /// Like [`connect`](Self::connect), but if this machine runs both a server and a `trireme up` cluster, the server
+    /// takes precedence.
     pub fn connect_preferring_server(&self) -> Result<Connection> {
         self.connect_in(&Environment::from_process([SERVER_DIRECTORY, UP_DIRECTORY]))
     }
@@ -250,7 +252,8 @@ impl Connection {
     }
 }
 
-/// Returns a client of `servers` that authenticates as the administrator in a server's own kubeconfig.
+/// Returns a client that connects to `servers`. The client authenticates with the administrator credentials from a
+/// server's own kubeconfig.
 pub fn client(kubeconfig: &Path, servers: Vec<String>) -> Result<Client> {
     let access = Kubeconfig::load(kubeconfig)?.select(Some(KUBECONFIG_CONTEXT))?;
     let mut connection = Connection::new(access)?;

@@ -1,8 +1,9 @@
 //! `trireme dashboard`: serves the dashboard on a local port and proxies its API requests to any reachable server, as
 //! the kubeconfig's user.
 //!
-//! Every local process and every website open in a local browser can reach that port. Requests are therefore only
-//! forwarded with a secret, which the page reads from the printed link and presents as its bearer token.
+//! Every local process and every website open in a local browser can reach that port. The proxy therefore forwards a
+//! request only if the request carries a secret. The dashboard page reads the secret from the link that this command
+//! prints, and sends the secret as a bearer token.
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;

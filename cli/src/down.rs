@@ -121,7 +121,8 @@ pub fn remove(data: &Path) -> Result<()> {
     }
     // This fails, and keeps the directory, if it contains files that do not belong to the cluster.
     let _ = std::fs::remove_dir(data);
-    // `up` creates this directory, but a server or another cluster may also use it, so it is only removed if empty.
+    // `trireme up` creates this directory, but a server or another cluster may also use the directory, so remove it
+    // only if it is empty.
     let _ = std::fs::remove_dir(HOME);
     Ok(())
 }
@@ -166,8 +167,8 @@ pub fn check_new_cluster(data: &Path) -> Result<bool> {
     let kubeconfig = Some(data.join("kubeconfig")).filter(|it| !has_state && it.exists());
     if let Some(path) = foreign.or(kubeconfig) {
         bail!(
-            "{} exists and does not belong to a cluster of `trireme up`, which would overwrite or delete it: move it \
-             away, or use another --data",
+            "{} exists but was not created by `trireme up`, and would be overwritten or deleted: move it \
+             elsewhere, or use another --data",
             path.display()
         );
     }
@@ -206,7 +207,7 @@ pub fn remove_empty_parents() {
         return;
     };
     let name = CGROUP_PARENT.trim_start_matches('/');
-    // On cgroup v2 the hierarchy is the directory itself.
+    // On cgroup v2 there is a single hierarchy, whose root is `/sys/fs/cgroup` itself.
     let _ = std::fs::remove_dir(Path::new("/sys/fs/cgroup").join(name));
     for hierarchy in hierarchies.flatten() {
         let _ = std::fs::remove_dir(hierarchy.path().join(name));
@@ -253,7 +254,8 @@ pub fn unmount(directory: &Path) -> Result<()> {
             return Ok(());
         }
         for point in points.iter().rev() {
-            // On failure, the mount was either detached with its parent or is retried in the next pass.
+            // Ignore errors. Either the mount was already detached together with its parent mount, or the next pass
+            // retries the unmount.
             let _ = umount2(point.as_path(), MntFlags::MNT_DETACH);
         }
     }

@@ -1,7 +1,7 @@
 //! `trireme leave`: removes a node's containers, network and state from this machine.
 //!
-//! Only files that the agent wrote and can recreate are deleted. Volume data, static pod manifests, locally built
-//! images and anything else in the data directory, such as a server's state, are kept.
+//! The command deletes only files that the agent wrote and can recreate. It keeps volume data, static pod manifests,
+//! locally built images and anything else in the data directory, such as a server's state.
 
 use std::io;
 use std::os::unix::fs::FileTypeExt;
@@ -14,7 +14,8 @@ use crate::down::{remove_empty_parents, remove_file, remove_tree, unmount, unsha
 use crate::node;
 use crate::up::state::lock;
 
-/// The file that identifies a node's data directory. It is deleted last, so that an interrupted run can be repeated.
+/// The file that identifies a node's data directory. The file is deleted last, so that `trireme leave` can be run again
+/// after an interruption.
 const IDENTITY: &str = "node.json";
 /// Directories that contain the agent's state.
 const STATE_DIRECTORIES: [&str; 9] = [
@@ -50,8 +51,8 @@ pub struct Options {
     /// The --cgroup-root that was passed to `trireme node` [default: /trireme/NAME]
     #[arg(long)]
     cgroup_root: Option<String>,
-    /// Also delete the data of local volumes in the data directory. This cannot be undone. Can also be run after the
-    /// node has left
+    /// Also delete the data of local volumes in the data directory. This cannot be undone. You can also use this flag
+    /// after the node has left
     #[arg(long)]
     delete_volumes: bool,
 }
@@ -74,7 +75,8 @@ pub fn run(options: Options) -> Result<()> {
                 data.display()
             ),
             (false, false) => bail!(
-                "{} contains no node, only the volume data of one that has left; add --delete-volumes to delete it",
+                "{} contains no node, only volume data from a node that has left the cluster; add --delete-volumes \
+                 to delete that data",
                 data.display()
             ),
             (false, true) => {}
@@ -103,7 +105,7 @@ pub fn run(options: Options) -> Result<()> {
             println!("deleted volume data: {}", volume.display());
         }
     }
-    // Each of these fails if the directory still has content.
+    // `remove_dir` fails if the directory is not empty, so only empty directories are removed.
     for directory in [VOLUMES, "manifests", "tls"] {
         let _ = std::fs::remove_dir(data.join(directory));
     }

@@ -138,9 +138,9 @@ fn main() -> ExitCode {
 /// Number of glibc malloc arenas. The default of eight per core wastes memory: each arena retains its peak size, and
 /// few threads in this process allocate concurrently.
 const ALLOCATOR_ARENAS: i32 = 2;
-/// `M_MMAP_THRESHOLD`: allocations above this size are returned to the kernel when they are freed. By default, glibc
-/// raises the threshold dynamically up to 32 MiB, so large freed blocks remain as holes between long-lived allocations
-/// in the heap.
+/// `M_MMAP_THRESHOLD`: allocations above this size use `mmap`, so they are returned to the kernel when they are freed.
+/// By default, glibc raises the threshold dynamically up to 32 MiB. Large blocks then come from the heap and, once
+/// freed, remain as holes between long-lived allocations.
 const MMAP_THRESHOLD_BYTES: i32 = 128 << 10;
 /// `M_TRIM_THRESHOLD`: free memory kept at the top of the heap, so that the heap does not constantly shrink and grow.
 const TRIM_THRESHOLD_BYTES: i32 = 1 << 20;
@@ -179,8 +179,8 @@ fn run(command: Command) -> Result<()> {
         libc::mallopt(libc::M_TRIM_THRESHOLD, trim_threshold);
     }
     // With a single worker, use the current-thread runtime, which needs no shared queue and runs tasks in the order in
-    // which they were woken. A task that writes to a connection therefore runs after the tasks that were already ready,
-    // and sends their output in one batch.
+    // which they were woken. A task that writes to a connection therefore runs after the tasks that were already ready
+    // when the writer was woken, and sends the output of those tasks in one batch.
     let mut builder = match workers() {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),

@@ -8,8 +8,9 @@ use std::time::Duration;
 /// Interval at which a node agent releases memory that was only needed at startup or during a burst of activity.
 /// Releasing the memory takes about a millisecond.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between memory releases on a server, after the first release. The interval is long because, after each
-/// release, a server immediately faults most of its code pages back in, and the store stalls during those page faults.
+/// Interval between memory releases on a server, after the first release. A release also drops the process's code
+/// pages. A server immediately faults most of those pages back in, and the store stalls during the page faults, so the
+/// interval is long.
 const SERVER_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
 
 pub async fn release_periodically() {
@@ -25,9 +26,9 @@ pub async fn release_periodically() {
     }
 }
 
-/// The global allocator, which delegates to one of two allocators. A server constantly allocates small objects, and
-/// needs a third less CPU time to bind a pod with the mesh proxy's allocator, so servers use that allocator. All other
-/// commands use the system allocator, which keeps a node agent's heap smaller.
+/// The global allocator, which delegates to either the mesh proxy's allocator or the system allocator. Servers use the
+/// mesh proxy's allocator, because they constantly allocate small objects: it reduces the CPU time to bind a pod by a
+/// third. All other commands use the system allocator, which keeps a node agent's heap smaller.
 struct Allocator;
 
 #[global_allocator]

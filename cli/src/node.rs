@@ -83,7 +83,8 @@ pub struct Options {
     cgroup_root: Option<String>,
 }
 
-/// The contents of `node.json`: the result of joining, persisted so that the token is only needed once.
+/// The contents of `node.json`, which stores the result of joining the cluster. The join token is therefore only needed
+/// on the first start.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Joined {
     name: String,
@@ -212,7 +213,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     config.cluster_dns = joined
         .cluster_dns
         .parse()
-        .context("invalid cluster DNS address")?;
+        .context("failed to parse the cluster DNS address")?;
     config.cluster_domain = joined.cluster_domain;
     config.service_cidr = joined.service_cidr;
     config.cluster_cidr = joined.cluster_cidr;

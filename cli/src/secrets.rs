@@ -98,7 +98,8 @@ async fn rotate(client: &Client) -> Result<()> {
     }
 }
 
-/// Converts `UNIMPLEMENTED`, which a server of the first release returns, into an error that asks for an upgrade.
+/// Converts an `UNIMPLEMENTED` error into an error that asks the user to upgrade. Servers that run Trireme's first
+/// release return this gRPC status code.
 fn explain_unimplemented(error: Error) -> anyhow::Error {
     match error {
         Error::Protocol { code, .. } if code as i32 == crate::backup::UNIMPLEMENTED => {

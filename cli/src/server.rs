@@ -44,9 +44,9 @@ pub struct Options {
     /// Port for Raft traffic between servers [default: 6444]
     #[arg(long)]
     peer_port: Option<u16>,
-    /// Pod CIDR (first server only): IPv4, from which each node gets a /24; IPv6 (/16 to /64), from which each node
-    /// gets a /64; or, for dual-stack, one of each, comma-separated with the primary first. To convert an IPv4 cluster
-    /// to dual-stack, append an IPv6 CIDR on every server [default: 10.42.0.0/16]
+    /// Pod CIDR (first server only). Specify an IPv4 CIDR, an IPv6 CIDR (/16 to /64) or, for dual-stack, both,
+    /// comma-separated with the primary family first. Each node gets a /24 of the IPv4 CIDR and a /64 of the IPv6 CIDR.
+    /// To convert an IPv4 cluster to dual-stack, append an IPv6 CIDR on every server [default: 10.42.0.0/16]
     #[arg(long, env = "TRIREME_CLUSTER_CIDR")]
     cluster_cidr: Option<String>,
     /// Service CIDR (first server only), in the same IP families as --cluster-cidr; an IPv6 CIDR must be /16 to /124
@@ -174,8 +174,8 @@ pub fn host_name() -> Result<String> {
     Ok(name.to_string_lossy().to_lowercase())
 }
 
-/// Reads the join token from its flag or file. Returns `None` if this machine has already joined, because the token
-/// file may since have been removed.
+/// Reads the join token from its flag or file. Returns `None` if this machine has already joined: the token is then no
+/// longer needed, and the token file may have been removed.
 pub fn read_token(
     text: Option<String>,
     file: Option<PathBuf>,

@@ -49,7 +49,7 @@ pub struct Status {
     pub level: ClusterVersion,
     /// True if a quorum of servers is reachable, so that writes are possible.
     pub majority: bool,
-    /// True if the cluster has a leader. Without one, nodes and workloads are unknown.
+    /// True if the cluster has a leader. If there is no leader, the nodes and workloads cannot be listed.
     pub led: bool,
     /// Resources that the user may not list in all namespaces. They are missing from `nodes` and `workloads`.
     #[serde(skip_serializing_if = "Vec::is_empty")]

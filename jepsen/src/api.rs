@@ -1,5 +1,5 @@
-//! REST client with one connection to one API server. For a request that gets no response, it reports whether the
-//! request may have been executed.
+//! A REST client that keeps a single connection to one API server. If a request gets no response, the client reports
+//! whether the request may have been executed.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -192,7 +192,8 @@ impl Client {
         let bytes = body.to_bytes();
         Ok(ApiResponse {
             code,
-            // The body may be a proxy's error page. The status code is still meaningful then.
+            // The body may not be JSON, for example if it is a proxy's error page. The status code is meaningful even
+            // in that case.
             body: serde_json::from_slice(&bytes).unwrap_or_default(),
         })
     }

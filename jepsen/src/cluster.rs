@@ -13,7 +13,8 @@ use crate::api::Server;
 use crate::authentication;
 use crate::fault::disk::Disks;
 
-/// History retention in seconds, short enough that watches encounter compaction within a round.
+/// How long the servers keep old revisions, in seconds. The period is short, so that watches encounter compaction
+/// during a test round.
 const HISTORY_RETENTION_SECONDS: &str = "10";
 /// Delay in seconds before an upgrade is finalized, so that the new cluster version takes effect during a run instead
 /// of after an hour.
@@ -106,7 +107,7 @@ impl Machines {
 }
 
 /// Returns the servers at `addresses` with the credentials of the kubeconfig's current context. If `addresses` is
-/// empty, returns that context's server. The scratch directory is unused.
+/// empty, returns that context's server. The `_scratch` argument is ignored.
 pub fn targets(kubeconfig: &Path, addresses: &[String], _scratch: &Path) -> Result<Vec<Server>> {
     targets_of(&Kubeconfig::load(kubeconfig)?.select(None)?, addresses)
 }

@@ -161,7 +161,7 @@ pub const ALL: &[Fault] = &[
         true,
         node::lose,
     )
-    // Long enough for the node's pods to be rescheduled.
+    // The fault lasts long enough for the node's pods to be rescheduled.
     .with_duration(25),
     fault(
         "cut-off-node",
@@ -169,7 +169,7 @@ pub const ALL: &[Fault] = &[
         true,
         network::cut_off_node,
     )
-    // Long enough for the node's pods to be rescheduled.
+    // The fault lasts long enough for the node's pods to be rescheduled.
     .with_duration(25),
 ];
 

@@ -165,7 +165,7 @@ pub struct Operation {
     pub ended_ns: Option<u64>,
 }
 
-/// Pairs invocations with completions. Returns them grouped by key, in invocation order.
+/// Pairs each invocation with its completion. Returns the resulting operations, grouped by key and in invocation order.
 pub fn operations(events: &[Event]) -> BTreeMap<String, Vec<Operation>> {
     let mut keys: BTreeMap<String, Vec<Operation>> = BTreeMap::new();
     let mut open: BTreeMap<u64, (&str, usize)> = BTreeMap::new();

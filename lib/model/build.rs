@@ -2,8 +2,8 @@
 //! `src/openapi/definitions.rs`.
 //!
 //! The `schemars` feature of k8s-openapi provides the same data, but that feature takes longer to compile than the rest
-//! of k8s-openapi. The definitions are extracted at build time instead of being checked in, because their descriptions
-//! are text from the Kubernetes project.
+//! of k8s-openapi. The definitions contain descriptions that were written by the Kubernetes project, so they are
+//! extracted at build time instead of being copied into this repository.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -135,8 +135,8 @@ impl Sources {
     }
 }
 
-/// Parser for the argument of `json_schema!`: JSON with trailing commas, and with Rust code where one schema references
-/// another.
+/// Parser for the argument of `json_schema!`. The argument is JSON, except that it can have trailing commas and that a
+/// reference to another schema is written as Rust code.
 struct Schema<'a, 'o> {
     rest: &'a str,
     names: &'a BTreeMap<String, String>,

@@ -150,8 +150,8 @@ impl<'a> Table<'a> {
             if let ["of", oneof, ..] = modifiers {
                 field.oneof_index = Some(oneof_index(&mut message, oneof)?);
             } else if field.label() == Label::Optional && self.is_opaque(definition.package, kind) {
-                // This message field is represented as bytes. Mark it as optional, so that an empty message can still
-                // be distinguished from an absent one.
+                // This field has a message type, but is represented as bytes. Mark the field as optional, so that an
+                // empty message can still be distinguished from an absent message.
                 field.proto3_optional = Some(true);
                 field.oneof_index = Some(oneof_index(&mut message, &format!("_{name}"))?);
             }

@@ -1,9 +1,9 @@
 //! A simulated client that performs reads and compare-and-swaps, one at a time. It operates on ConfigMaps through the
 //! API, and on raw keys through transactions.
 //!
-//! Each value is written at most once, so comparing revisions is equivalent to comparing values. The client
-//! periodically switches to new keys, so that no key accumulates a long history or many operations with unknown
-//! outcomes.
+//! Each value is written at most once, so a value corresponds to one revision, and comparing revisions is equivalent to
+//! comparing values. The client periodically switches to new keys, so that no key accumulates a long history or many
+//! operations with unknown outcomes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -142,8 +142,9 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut libc::timespec) 
 /// Replaces the C library's `syscall`.
 ///
 /// # Safety
-/// The requirements of the C library's function apply. That function is variadic, but a fixed signature is compatible
-/// with it, because both supported architectures pass its six arguments in registers.
+/// The requirements of the C library's function apply. The C function is variadic. This fixed signature is still
+/// compatible, because both supported architectures pass variadic integer arguments in the same registers and stack
+/// slots as fixed arguments.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn syscall(
     number: c_long,

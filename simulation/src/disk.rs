@@ -395,10 +395,10 @@ struct Queue {
 
 #[derive(Default)]
 struct Pending {
-    /// The queued writes. An unsynced `write` call also writes out the queue, so some callbacks in `done` may belong to
-    /// writes that are no longer in this list.
+    /// The queued writes. A call to the engine's `write` method, which does not sync, also drains this list. Some
+    /// callbacks in `done` may therefore belong to writes that are no longer in the list.
     writes: Vec<Write>,
-    /// The error, if an unsynced `write` call failed to write queued writes.
+    /// The error from a `write` call that drained the queue but failed to write the queued writes.
     failed: Option<io::Error>,
     done: Vec<Done>,
 }
@@ -537,8 +537,8 @@ impl Engine for SimulatedEngine {
         tokio::spawn(async move {
             disk.wait_for_sync().await;
             disk.inner().checkpoint = Some(copy.clone());
-            // The checkpoint is already durable. Wait before running the callback, so that a crash can happen between
-            // the two.
+            // The checkpoint is already durable. Wait before running the callback, so that a crash can happen after the
+            // checkpoint is stored but before the callback runs.
             disk.wait_for_sync().await;
             done(Ok(copy));
         });

@@ -21,10 +21,12 @@ const SNAPSHOT_CRASH_WINDOW_MS: u64 = 8_000;
 const RESTART_MS: u64 = 700;
 /// Downtime of a server while its binary is replaced with another release.
 const UPGRADE_DOWNTIME_MS: u64 = 300;
-/// The name of the power loss fault. Unlike after a process crash, the kernel does not close the server's connections.
+/// The name of the power loss fault. A power loss differs from a process crash in that the kernel does not close the
+/// server's connections.
 const POWER_CUT: &str = "power cut";
-/// The amounts of free space that a disk-full fault can leave, in descending order. At 40 MiB, the replica rejects
-/// proposals. At 10 MiB, it also rejects log entries. At 64 KiB, only a few votes fit on the disk. At 0, nothing fits.
+/// The amounts of free space that a disk-full fault can leave, in descending order. With 40 MiB free, the replica
+/// rejects proposals. With 10 MiB free, it also rejects log entries. With 64 KiB free, the disk has room to store only
+/// a few votes. With no free space, every write fails.
 const FREE_SPACE_CHOICES: [u64; 4] = [40 << 20, 10 << 20, 64 << 10, 0];
 
 /// Relative probability of each kind of fault.
@@ -110,7 +112,7 @@ struct SnapshotCrash {
 }
 
 pub struct Faults {
-    /// Base seed. Each fault's generator is seeded from it and the fault's number.
+    /// Base seed. Each fault's random number generator is seeded from this seed and the fault's number.
     pub seed: u64,
     /// Generator for the start times of faults.
     pub timing_random: ChaCha8Rng,

@@ -34,8 +34,8 @@ pub struct Lister<'a> {
     pub last_revision: &'a AtomicU64,
 }
 
-/// The response to a list request: a page with the continue token for the next page, or 410 Gone with the token that
-/// replaces the expired token.
+/// The response to a list request. It is either a page, with the continue token for the next page, or 410 Gone, with a
+/// new continue token that replaces the expired token.
 enum ListResponse {
     Page(Page, Option<String>),
     Expired(Option<String>),

@@ -83,7 +83,7 @@ const WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 21] = [
     namespace::expiring,
     devices::device_claims,
 ];
-/// Number of workloads per seed. The first six seeds cover all of them.
+/// Number of workloads that each seed runs. The first six seeds together cover all workloads.
 const WORKLOADS_PER_SEED: usize = 4;
 /// Number of seeds after which the selection of workloads repeats. The cycle length does not depend on the number of
 /// workloads, so that a regression seed still selects the same workloads after new workloads are added.
@@ -283,7 +283,7 @@ fn command(random: &mut ChaCha8Rng) -> Command {
 }
 
 /// Applies the same random commands to two stores and to the naive model, and compares the results. The first store and
-/// the model apply the commands one at a time. The second store applies them in batches.
+/// the model apply the commands one at a time. The second store applies the commands in batches.
 fn store(random: &mut ChaCha8Rng, results: &mut Results) {
     let (mut view, mut batched, mut naive) =
         (MemoryView::new(), MemoryView::new(), NaiveStore::default());

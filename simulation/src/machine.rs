@@ -161,8 +161,8 @@ impl Machines {
             .collect()
     }
 
-    /// Returns the machine and replica of the server with the highest term among the servers that consider themselves
-    /// leader.
+    /// Returns the machine and replica of the current leader. If several servers consider themselves leader, returns
+    /// the server with the highest term.
     fn newest_leader(&self) -> Option<(u64, Arc<Replica>)> {
         let leading = self.running().into_iter().filter_map(|(machine, replica)| {
             let leadership = *replica.leadership().borrow();

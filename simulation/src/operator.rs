@@ -27,7 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(3_000);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// First ID that is assigned to a server on a wiped disk.
 const FIRST_NEW_ID: u64 = 100;
-/// A key that only the operator writes, and that serves as a barrier: once a write to this key is committed, every
+/// A key that only the operator writes. A write to this key serves as a barrier: once the write is committed, every
 /// earlier log entry is committed too.
 const BARRIER_KEY: &str = "operator";
 

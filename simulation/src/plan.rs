@@ -14,7 +14,7 @@ use trireme_raft::Timing;
 use crate::disk::DiskProfile;
 use crate::fault::Weights;
 
-/// Known server bugs that can be planted in the build that ships.
+/// Known server bugs that the simulator can enable at runtime in the production build.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "snake_case")]
 pub enum Planted {
@@ -122,8 +122,8 @@ pub struct Plan {
     pub change_ms: u64,
     /// If true, all disks are full for a while at the end of the run.
     pub full_disks: bool,
-    /// Mean interval between upgrades or rollbacks of a server. If the interval is not 0, the servers start with the
-    /// first release. If it is 0, all servers run the current release throughout.
+    /// Mean interval between upgrades or rollbacks of a server. If the interval is not 0, the servers start with
+    /// Trireme's first release. If the interval is 0, all servers run the current release throughout.
     pub upgrade_ms: u64,
     pub disk: DiskProfile,
     pub weights: Weights,

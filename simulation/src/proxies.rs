@@ -66,8 +66,8 @@ use server::Accounts;
 use upstream::{Behavior, Upstream};
 use writer::{WriteQueue, Writer};
 
-/// Time after startup or healing within which a leader must be elected and all pending objects written, including the
-/// hundred objects of a burst.
+/// Time limit for electing a leader and writing all pending objects, counted from startup or from the healing of all
+/// faults. The pending objects can include a burst of a hundred objects.
 const WRITE_TIMEOUT_MS: u64 = 15_000;
 /// Duration of the fault-free phase at the start.
 const WARMUP_MS: u64 = 1_000;
@@ -261,7 +261,8 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     faults.heal(sim);
     let healed_ms = now_ms();
     world.converge("after the faults")?;
-    // Requests that were in flight during healing may still fail and cause ejections.
+    // Requests that were in flight when the faults were healed may still fail, and cause outlier detection to eject
+    // hosts.
     let healthy_ms = healed_ms + ROUTE_TIMEOUT_MS + plan.max_ejection_ms();
     world.run(healthy_ms.saturating_sub(now_ms()), false);
     if successful_requests(&record) == before {

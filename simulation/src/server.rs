@@ -76,7 +76,7 @@ fn no_node_tls() -> Result<Arc<rustls::ClientConfig>, rustls::Error> {
     Ok(Arc::new(config))
 }
 
-/// Runs the server process until it is crashed.
+/// Runs the server process until the simulator crashes it.
 pub async fn run(server: Server) -> Exit {
     supervise(&server, serve(&server)).await
 }
@@ -113,8 +113,8 @@ pub async fn supervise(
     std::future::pending().await
 }
 
-/// Handles a rollback to an old release that came too late: the store is already marked with a cluster version that the
-/// old release cannot read. The next start uses a release that supports the store.
+/// Handles a rollback that came too late, when the store is already marked with a cluster version that the old release
+/// cannot read. The server is then restarted with a release that supports the store's cluster version.
 async fn handle_late_rollback(server: &Server, version: u32) -> Exit {
     let host_name = name(server.machine);
     let supported = RELEASES

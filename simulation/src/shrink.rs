@@ -1,5 +1,5 @@
-//! Shrinks a failing simulation: shortens the fault phase and removes clients and faults for as long as the same
-//! property is violated. Like the simulation, it is deterministic.
+//! Shrinks a failing simulation: shortens the fault phase and removes clients and faults, as long as the reduced run
+//! still violates the same property. Like the simulation, shrinking is deterministic.
 
 use std::collections::BTreeSet;
 
@@ -110,7 +110,8 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
         seed,
         planted,
         properties: BTreeSet::new(),
-        // A placeholder that differs from every reduction that is tried.
+        // An initial placeholder that differs from every real reduction, so that no attempt is skipped for being equal
+        // to `best`.
         best: Reduction {
             fault_ms: Some(u64::MAX),
             ..Reduction::default()

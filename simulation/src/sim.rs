@@ -73,7 +73,7 @@ pub struct Sim<'a> {
 }
 
 impl<'a> Sim<'a> {
-    /// Creates a simulator. A thread can have only one at a time.
+    /// Creates a simulator. A thread can have only one simulator at a time.
     pub fn new(config: NetworkConfig) -> Sim<'a> {
         with(|network| network.reset(config));
         Sim {
@@ -216,7 +216,8 @@ impl<'a> Sim<'a> {
         }
     }
 
-    /// Partitions the link in one direction. Data is delivered after the repair, as TCP would retransmit it.
+    /// Partitions the link in one direction. Data that is sent during the partition is delivered after the link is
+    /// repaired, because TCP would retransmit it.
     pub fn partition_oneway(&mut self, from: impl AsRef<str>, to: impl AsRef<str>) {
         with(|network| network.link(from.as_ref(), to.as_ref()).cut = true);
     }

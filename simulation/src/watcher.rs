@@ -1,6 +1,6 @@
-//! A simulated informer. It watches the ConfigMaps through any reachable server, and resumes from the last revision
-//! that it received when a watch stream ends. Occasionally it stays disconnected for so long that this revision is
-//! compacted, and must then list the ConfigMaps again.
+//! A simulated informer. It watches the ConfigMaps through any reachable server. When a watch stream ends, the informer
+//! resumes from the last revision that it received. Occasionally the informer stays disconnected for so long that this
+//! revision is compacted, and it must then list the ConfigMaps again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

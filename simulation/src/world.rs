@@ -36,8 +36,8 @@ const POLL_MS: u64 = 5;
 const CHANGE_MS: u64 = 30_000;
 /// Time for a server to restart with another release and for the cluster to have a leader again.
 const UPGRADE_MS: u64 = 5_000;
-/// Durations for the phase in which all disks are full. `FULL_SETTLE_MS` is the time that all servers have to start
-/// rejecting writes. `FULL_OBSERVE_MS` is the observation period that follows.
+/// Durations for the phase in which all disks are full. All servers must start rejecting writes within
+/// `FULL_SETTLE_MS`. They are then observed for `FULL_OBSERVE_MS`.
 const FULL_SETTLE_MS: u64 = 2_500;
 const FULL_OBSERVE_MS: u64 = 2_000;
 /// Time within which writes must succeed again after disk space is freed.
@@ -416,7 +416,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
             "the servers did not converge within {HEAL_MS} ms of healing"
         ));
     }
-    // Operations with unknown outcomes may still be in flight, but no new ones start.
+    // Operations with unknown outcomes may still be in flight, but the clients start no new operations.
     let quiet_ms = plan.timing.propose_ms + 2_000;
     world.run_until(quiet_ms, false, || false);
     if !world.run_until(HEAL_MS, false, is_converged) {

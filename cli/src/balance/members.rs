@@ -14,8 +14,8 @@ use super::health::Server;
 #[derive(Clone)]
 pub struct Backend {
     pub server: Arc<Server>,
-    /// Preference, lowest first: 0 for an upstream load balancer or forwarded port, 1 for a cluster member, 2 for a
-    /// configured server that is no longer a member.
+    /// Order of preference; lower ranks are tried first. The rank is 0 for an upstream load balancer or a forwarded
+    /// port, 1 for a cluster member, and 2 for a configured server that is no longer a member.
     pub rank: u8,
 }
 
@@ -30,8 +30,9 @@ fn ranked(
         let is_local = listen.ip().is_unspecified() && address.ip().is_loopback();
         address == listen || (is_local && address.port() == listen.port())
     };
-    // If one configured address belongs to a cluster member, the user probably listed servers. The other configured
-    // addresses are then more likely to be servers that are still joining than to be load balancers.
+    // If any configured address belongs to a cluster member, the user probably listed the addresses of servers. In that
+    // case, a configured address that is not a member is more likely a server that is still joining than a load
+    // balancer.
     let includes_member = configured.iter().any(|it| known.members.contains(it));
     let candidates = known.candidates(configured).into_iter();
     let ranked = candidates.filter_map(|text| {

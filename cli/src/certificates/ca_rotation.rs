@@ -82,8 +82,8 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
         );
         addresses.push((server.name.clone(), server.api_address.clone()));
     }
-    // Update the local server last. The new CA is derived from the local server's current CA, so a failed command can
-    // be retried as long as the local CA has not been replaced.
+    // Update the local server last. This command derives the new CA from the local server's current CA. If the command
+    // fails partway, it can therefore be retried, as long as the local server's CA has not been replaced yet.
     addresses.sort_by_key(|(_, address)| *address == identity.api_address);
     for (name, address) in addresses {
         let server_client = client(vec![address])?;

@@ -1,5 +1,5 @@
-//! Parses and validates manifest files for `--what-if`: multiple documents per file, in any encoding that editors
-//! commonly save.
+//! Parses and validates manifest files for `--what-if`. A file can contain multiple documents, and can use any text
+//! encoding that is common in editors.
 
 use std::io::Read;
 use std::path::Path;

@@ -14,8 +14,8 @@ const MAX_NAMES: usize = 3;
 /// ignoring the resource amounts, and each group shows one node as an example.
 const MAX_LINES: usize = 12;
 
-/// Formats the scores by plugin. The first column is the node that the pod is assigned to or would be assigned to next,
-/// followed by the other nodes with the highest scores.
+/// Formats a table of each plugin's scores, with one column per node. The first column is the node that the pod is
+/// assigned to, or would be assigned to next. The remaining columns are the other nodes with the highest scores.
 pub fn scores(explanation: &Explanation) -> String {
     let assigned = explanation.node.as_ref().or(explanation.next.as_ref());
     let fitting = explanation.nodes.iter().filter(|it| it.reasons.is_empty());

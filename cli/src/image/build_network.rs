@@ -12,8 +12,8 @@ use trireme_network::{Cidr, firewall, topology};
 
 use crate::up::{network, record};
 
-/// Values of N for the build subnets 10.89.N.0/24, above the values that `trireme up` uses. Each build needs its own
-/// subnet, so the size of this range limits the number of concurrent builds.
+/// The values of N for the build subnets 10.89.N.0/24. They are higher than the values that `trireme up` uses for its
+/// subnets. Each build needs its own subnet, so the size of this range limits the number of concurrent builds.
 const NUMBERS: std::ops::RangeInclusive<u8> = 251..=254;
 const PREFIX_LENGTH: u8 = 24;
 const FILE: &str = "uplink.json";
@@ -69,7 +69,7 @@ fn cidr(address: Ipv4Addr) -> Result<Cidr> {
     Cidr::new(address, PREFIX_LENGTH).context("prefix length exceeds 32")
 }
 
-/// Creates the network. Progress is recorded in `directory` for [`remove`].
+/// Creates the build's network. The resources are recorded in `directory`, so that [`remove`] can delete them.
 pub async fn create(directory: &Path) -> Result<BuildNetwork> {
     let namespace = namespace(directory);
     let mut network = allocate_subnet(directory)?;

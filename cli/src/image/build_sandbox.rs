@@ -318,7 +318,8 @@ impl Tail {
             Err(error) => return Err(error),
         };
         if file.metadata()?.len() < self.offset {
-            // The log file reached its size limit and was started again, so read it from the beginning.
+            // The log file reached its size limit and writing restarted at the beginning of the file, so read from the
+            // beginning.
             self.offset = 0;
         }
         file.seek(SeekFrom::Start(self.offset))?;

@@ -1,8 +1,8 @@
 //! Locates the image stores of this machine and its nodes.
 //!
-//! Images that are built, pulled or imported with `trireme image` are kept in full in a store that is separate from the
-//! nodes' stores, so that they can be used as base images, pushed and exported. Each local node's store has hard links
-//! to only those files that containers need.
+//! `trireme image` keeps the images that it builds, pulls or imports in a store that is separate from the nodes'
+//! stores. This store holds the complete images, so that they can be pushed, exported and used as base images. The
+//! store of each local node has hard links to only the files that containers need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -97,7 +97,7 @@ impl LocalStores {
         })
     }
 
-    /// Returns this machine's store, followed by those of its nodes.
+    /// Returns this machine's image store, followed by the image stores of the nodes on this machine.
     pub fn stores(&self) -> impl Iterator<Item = &ImageStore> {
         let nodes = self.nodes.iter().map(|node| &node.store);
         std::iter::once(&self.store).chain(nodes)
@@ -166,7 +166,8 @@ fn data_of_nodes(state: &State) -> Vec<(String, PathBuf)> {
         .collect()
 }
 
-/// Returns the cluster's image directory, which is next to the machines' directories and is removed with them.
+/// Returns the cluster's image directory. It is a sibling of the machines' data directories, and is removed together
+/// with those directories.
 fn images_of(state: &State) -> Result<PathBuf> {
     let machine = state
         .machines

@@ -41,7 +41,8 @@ pub struct Options {
     /// Pod to take the labels, IP address and service account from
     #[arg(long, conflicts_with_all = ["workload", "label", "address", "service_account"])]
     pod: Option<String>,
-    /// Name of a workload that is not a pod; inherits the pod labels of a Deployment with that name
+    /// Name of a workload that is not a pod. If a Deployment with this name exists, the workload gets the labels of the
+    /// Deployment's pod template
     #[arg(long, required_unless_present = "pod")]
     workload: Option<String>,
     /// Label of a workload that is not a pod, as NAME=VALUE; can be repeated

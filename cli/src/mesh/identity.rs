@@ -146,7 +146,7 @@ async fn query_node_proxy(connection: &Connection, server: &str, pod: &str) -> R
     socket.flush().await?;
     let (response, errors) = read_channels(socket, DATA).await?;
     let head_end = response.windows(4).position(|it| it == b"\r\n\r\n");
-    // Each channel starts with the port number as two bytes.
+    // In the port-forward protocol, the data of each channel starts with the two-byte port number.
     parse_certificates(
         &response[head_end.unwrap_or(response.len())..],
         errors.get(2..).unwrap_or_default(),

@@ -121,7 +121,10 @@ fn text(observer: &Observer, traffic: &Traffic) -> String {
             observer.name(&host.way.source),
             observer.name(&host.way.destination),
         );
-        text += &format!("{source} has ejected {} of {destination}\n", host.address);
+        text += &format!(
+            "{source} has ejected endpoint {} of {destination}\n",
+            host.address
+        );
     }
     if traffic.full {
         text +=

@@ -13,7 +13,8 @@ use trireme_server::Directory;
 /// Maximum interval between checks of the certificate. The limit ensures that a due renewal is noticed after the
 /// machine was suspended or its clock was changed.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// Maximum delay before retrying a failed renewal. A third of the certificate's lifetime is left for retries.
+/// Maximum delay before retrying a failed renewal. When a renewal becomes due, a third of the certificate's lifetime
+/// remains for retries.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 pub struct Renewal {
@@ -140,8 +141,8 @@ impl Renewal {
         };
         self.directory.write_credential("node", &credential)?;
         self.identity.replace(&credential)?;
-        // Store the new CA last. Until the node has a certificate from the new CA, the stored CA then still differs
-        // from the cluster's CA, so the next check retries the renewal.
+        // Store the new CA last. If the renewal fails before the node has a certificate from the new CA, the stored CA
+        // still differs from the cluster's CA. The next check sees that difference and retries the renewal.
         if let Some(ca_pem) = next {
             self.directory.write("tls/ca.pem", ca_pem)?;
         }
@@ -182,7 +183,8 @@ mod tests {
             begins,
             ends: begins + day * 365,
         };
-        // Right after a CA rotation, a renewal can fail although the certificate is not due for months.
+        // A CA rotation triggers a renewal even if the certificate is valid for many more months. If that renewal
+        // fails, it must still be retried soon.
         assert_eq!(next_check_delay(&year, begins, true), MAX_RETRY_DELAY);
         assert_eq!(next_check_delay(&year, begins, false), MAX_CHECK_INTERVAL);
         assert_eq!(

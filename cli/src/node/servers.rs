@@ -20,8 +20,8 @@ impl SavedServers {
         KnownServers { members, others }
     }
 
-    /// Replaces the saved addresses. The addresses that remain keep their order, so that the nodes stay spread over the
-    /// servers.
+    /// Replaces the saved addresses. Addresses that were already saved keep their order, so that each node keeps its
+    /// preferred server and the load stays spread across the servers.
     pub fn update(&mut self, known: &KnownServers) {
         let mut servers = known.candidates(&[]);
         let position = |address: &String| self.servers.iter().position(|it| it == address);

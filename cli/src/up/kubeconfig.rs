@@ -27,7 +27,8 @@ pub fn ensure(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     }
     let mut document = read(source)?;
     let server = document.pointer_mut("/clusters/0/cluster/server");
-    *server.with_context(|| format!("{} has no server", source.display()))? = url(api_port).into();
+    *server.with_context(|| format!("kubeconfig {} has no server address", source.display()))? =
+        url(api_port).into();
     write(file, &document)
 }
 
@@ -46,8 +47,8 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     let Some(fields) = entry_fields(&mut document, "cluster", &cluster["name"]) else {
         return Ok(());
     };
-    // The entry describes another cluster: kubectl replaces entries of the same name when it imports another Trireme
-    // cluster. Leave it unchanged.
+    // If the server URL differs, the entry describes another cluster, so leave it unchanged. This happens when the user
+    // imports the kubeconfig of another Trireme cluster, because kubectl replaces entries that have the same name.
     if fields["server"] != url(api_port) {
         return Ok(());
     }
@@ -138,7 +139,8 @@ mod tests {
         edited["clusters"][1]["cluster"]["server"] = "https://127.0.0.1:7".into();
         assert_eq!(read(&file).unwrap(), edited);
 
-        // With another port, the entries do not belong to this cluster, so the refresh must leave them unchanged.
+        // When `refresh` is called with a different API port, the entries do not belong to the cluster being refreshed,
+        // so they must remain unchanged.
         issue("newer");
         refresh(&file, &source, 8).unwrap();
         assert_eq!(read(&file).unwrap(), edited);

@@ -1,7 +1,7 @@
 //! `trireme up`: runs a multi-node cluster on one host.
 //!
-//! Each simulated machine is a network namespace with one process in it. It runs the same `trireme server` or `trireme
-//! node` and joins in the same way as on a real machine.
+//! Each simulated machine is a network namespace with one process in it. The process is an ordinary `trireme server` or
+//! `trireme node`, and joins the cluster in the same way as on a real machine.
 
 mod gateway;
 pub mod kubeconfig;
@@ -164,7 +164,8 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     let subnet = network::subnets(state)?;
     network::share_uplink(state)?;
     state.save(data)?;
-    // Share the whole data directory as one mount, so that hard links between the machines' directories keep working.
+    // Make the whole data directory a single shared mount. Hard links cannot cross mounts, so separate mounts would
+    // break hard links between the machines' directories.
     if let Err(error) = trireme_container::share(data) {
         report(format!(
             "CSI drivers will not be able to mount volumes: {error}"

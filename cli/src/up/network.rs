@@ -16,7 +16,7 @@ const NAMESPACES: &str = "/run/netns";
 const INTERFACE: &str = "eth0";
 /// Prefix of the IPv4 subnets 10.89.N.0/24, with one N for each cluster on this host.
 const SUBNET_PREFIX: [u8; 2] = [10, 89];
-/// Prefix of the IPv6 subnets fd89:0:0:N::/64, with the same N.
+/// Prefix of the IPv6 subnets fd89:0:0:N::/64. N is the same cluster number as in the IPv4 subnet 10.89.N.0/24.
 const SUBNET_PREFIX_IPV6: u16 = 0xfd89;
 const PREFIX_LENGTH_IPV6: u8 = 64;
 const SERVER_HOST: u8 = 11;
@@ -159,8 +159,8 @@ pub fn reclaim(state: &State, data: &Path) -> Result<()> {
     let _lock = lock()?;
     if let Some(other) = record::successor(state, data) {
         bail!(
-            "the machines in {} have addresses in {}, which the cluster in {other} now uses: remove that cluster \
-             with `trireme down --data {other}`, or this one with `trireme down --data {0}`",
+            "the cluster in {} uses {}, which is now in use by the cluster in {other}: remove the other cluster \
+             with `trireme down --data {other}`, or this cluster with `trireme down --data {0}`",
             data.display(),
             subnets(state)?,
             other = other.display()
@@ -267,8 +267,9 @@ pub fn lock() -> Result<nix::fcntl::Flock<File>> {
 }
 
 fn free_subnet() -> Result<u8> {
-    // Skip the numbers of recorded clusters. A cluster that is being removed loses its bridge first, but keeps its
-    // number until its host-wide record is deleted.
+    // Skip the numbers of all clusters that have a host-wide record. A missing bridge does not mean that a number is
+    // free: when a cluster is removed, its bridge is deleted first, but its number stays in use until its record is
+    // deleted.
     let recorded: Vec<String> = record::all().into_iter().map(|it| it.state.id).collect();
     let local_addresses: Vec<Ipv4Addr> = nix::ifaddrs::getifaddrs()
         .context("failed to list this machine's addresses")?

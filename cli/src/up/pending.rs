@@ -67,10 +67,10 @@ fn node_problems(node: &Value, data: &str) -> Vec<String> {
         else {
             continue;
         };
-        let disk = format!("free space or inodes on the disk of {data}");
+        let disk = format!("free up space or inodes on the disk that contains {data}");
         let advice = match pressure {
             "DiskPressure" => &*disk,
-            "MemoryPressure" => "free memory on this machine, or run fewer nodes",
+            "MemoryPressure" => "free up memory on this machine, or run fewer nodes",
             "PIDPressure" => "stop some processes, or raise kernel.pid_max and kernel.threads-max",
             _ => "see the node's log for the network error",
         };
@@ -134,7 +134,7 @@ fn pod_problems(pod: &Value) -> Vec<String> {
             ));
         } else if state["running"].is_object() && container["ready"] == false {
             let advice = format!("`{logs}` shows its output, {describe}");
-            let message = "it is running, but its probes have not passed";
+            let message = "the container is running, but its probes have not passed";
             all.push(line(&object, "not ready", message, &advice));
         }
     }
@@ -309,7 +309,8 @@ mod tests {
         let all = reasons(std::slice::from_ref(&waiting), &[pressed], DATA);
         assert_eq!(
             all[0],
-            "node node-1: DiskPressure: kubelet has disk pressure; free space or inodes on the disk of /data"
+            "node node-1: DiskPressure: kubelet has disk pressure; free up space or inodes on the disk that \
+             contains /data"
         );
         assert!(all[1].starts_with("pod default/hello-1: Unschedulable: full; "));
         let silent =

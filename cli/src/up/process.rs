@@ -69,8 +69,8 @@ impl ProcessId {
             if Instant::now() >= deadline {
                 return false;
             }
-            // Reap the process if it is a child of the current process. A process that an earlier command started is
-            // not a child, so errors are ignored.
+            // Reap the process if it is a child of the current process. Errors are ignored, because `waitpid` fails for
+            // a process that was started by an earlier `trireme` command and is therefore not a child.
             let _ = nix::sys::wait::waitpid(
                 Pid::from_raw(self.pid),
                 Some(nix::sys::wait::WaitPidFlag::WNOHANG),

@@ -218,7 +218,10 @@ async fn unready_reasons(client: &Client, state: &State, deployment: &Value) -> 
         && failure["status"] == "True"
     {
         let message = failure["message"].as_str().unwrap_or_default();
-        all.insert(0, format!("failed to create its pods: {message}"));
+        all.insert(
+            0,
+            format!("failed to create the Deployment's pods: {message}"),
+        );
     }
     all
 }

@@ -1,6 +1,6 @@
-//! Host-wide records of the running `trireme up` clusters, stored outside their data directories so that a cluster
-//! whose directory was deleted can still be found and stopped. Like the processes that they describe, the records do
-//! not survive a reboot.
+//! Host-wide records of the running `trireme up` clusters. The records are stored outside the clusters' data
+//! directories, so that a cluster can still be found and stopped after its directory is deleted. Like the processes
+//! that they describe, the records do not survive a reboot.
 
 use std::path::{Path, PathBuf};
 
@@ -50,8 +50,9 @@ pub fn of(data: &Path) -> Option<State> {
     found.map(|record| record.state)
 }
 
-/// Returns the data directory of the cluster that has taken over this cluster's number, if there is such a cluster.
-/// Clusters with the same number use the same names for namespaces, links, firewall rules and cgroups.
+/// Returns the data directory of another cluster that now uses this cluster's number (the N in 10.89.N.0/24), if there
+/// is such a cluster. Clusters with the same number use the same names for namespaces, links, firewall rules and
+/// cgroups.
 pub fn successor(state: &State, data: &Path) -> Option<PathBuf> {
     let has_same_id = |record: &Record| record.state.id == state.id && record.data != data;
     all()
@@ -77,7 +78,7 @@ pub fn remove(state: &State) {
 fn remove_in(records: &Path, state: &State) {
     // Ignore errors: the record may already have been deleted, or lost in a reboot of the host.
     let _ = std::fs::remove_file(path(records, state));
-    // This only succeeds after the last record is removed.
+    // Remove the records directory if it is empty, which is the case after the last record is removed.
     let _ = std::fs::remove_dir(records);
 }
 

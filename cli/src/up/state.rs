@@ -102,7 +102,7 @@ impl State {
         };
         let state = serde_json::from_str(&text).with_context(|| {
             format!(
-                "{} does not describe a cluster of `trireme up`",
+                "failed to parse {} as a `trireme up` state file",
                 path.display()
             )
         })?;

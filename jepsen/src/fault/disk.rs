@@ -78,7 +78,7 @@ impl Disks {
 impl Drop for Disks {
     fn drop(&mut self) {
         for path in &self.0 {
-            // `trireme down` may have unmounted it already.
+            // Ignore errors, because `trireme down` may already have unmounted the file system.
             let _ = umount2(path.as_path(), MntFlags::MNT_DETACH);
         }
     }

@@ -40,8 +40,9 @@ struct LinkQuality {
     lost_one_in: Option<u32>,
 }
 
-/// Total delay of a chunk that is lost once (Linux's minimum retransmission timeout) and of a chunk that is lost twice
-/// (the timeout doubles for the second retransmission).
+/// The total delay of a lost chunk. The first value applies to a chunk that is lost once, and is Linux's minimum
+/// retransmission timeout. The second value applies to a chunk that is lost twice, and adds a second timeout of twice
+/// that length.
 const RETRANSMISSION_MS: [u64; 2] = [200, 600];
 
 impl LinkQuality {

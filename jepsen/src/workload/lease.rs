@@ -1,6 +1,6 @@
 //! Leader election workload. Clients compete for a Lease as Kubernetes components do. Each new holder gets a larger
-//! fencing token than the previous holder. A guarded resource must never accept a write whose token is older than one
-//! it has already accepted.
+//! fencing token than the previous holder, and uses the token to write to a guarded resource. The guarded resource must
+//! never accept a write whose token is smaller than the token of an earlier accepted write.
 
 use std::time::Duration;
 
@@ -45,8 +45,8 @@ async fn set_holder(worker: &mut Worker, read: &Value, holder: &str, token: u64)
         "holderIdentity": holder,
         "leaseDurationSeconds": DURATION.as_secs(),
         "leaseTransitions": token,
-        // Candidates only check whether the lease has changed and ignore the value of `renewTime`, so a random value is
-        // enough.
+        // Candidates for the lease only check whether `renewTime` has changed and do not interpret it as a time, so a
+        // random value is enough.
         "renewTime": format!("2000-01-01T00:00:00.{:06}Z", worker.random.random_range(0..1_000_000)),
     });
     let path = format!("{}/{NAME}", path(&worker.namespace));

@@ -1,5 +1,6 @@
-//! Deployment workload. Scales and rolls out a Deployment while machines fail, and checks that no pod runs twice
-//! concurrently or starts again after deletion. It inspects container processes, so the nodes must run on this host.
+//! Deployment workload. Scales and rolls out a Deployment while machines fail. It checks that two instances of the same
+//! pod never run at the same time, and that no pod starts again after it was deleted. The workload inspects container
+//! processes, so the nodes must run on this host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -21,12 +21,14 @@ use crate::history::{Event, operations};
 
 const WRITERS: usize = 2;
 const KEYS: u64 = 8;
-/// Name prefix of the writers' objects. It distinguishes them from objects that the cluster adds to the namespace.
+/// Name prefix of the objects that this workload's writers create. The prefix distinguishes those objects from objects
+/// that the cluster adds to the namespace.
 const PREFIX: &str = "written-";
 /// Duration of one watch connection.
 const SESSION_MS: std::ops::Range<u64> = 500..6_000;
-/// Before one in `SLEEPS_ONE_IN` reconnects, the watcher sleeps for `SLEEP`. The sleep is longer than the test
-/// cluster's history retention, so the watcher's revision can be compacted in the meantime.
+/// On average once in every `SLEEPS_ONE_IN` reconnections, the watcher sleeps for `SLEEP` before it reconnects. The
+/// sleep is longer than the test cluster's history retention, so the watcher's revision can be compacted in the
+/// meantime.
 const SLEEPS_ONE_IN: u32 = 8;
 const SLEEP: Duration = Duration::from_secs(12);
 /// Time allowed for the last writes to reach the watchers after all faults are healed.

@@ -44,8 +44,8 @@ impl KnownServers {
         all
     }
 
-    /// Returns the address to try first. Among the members, the one that comes first in `configured` is preferred, so
-    /// that operators can spread load by varying the order between clients.
+    /// Returns the address to try first. Among the members, the member that is listed first in `configured` is
+    /// preferred. Operators can therefore spread the load by giving each client the addresses in a different order.
     #[must_use]
     pub fn first<'a>(&'a self, configured: &'a [String]) -> Option<&'a String> {
         let member = configured.iter().find(|it| self.members.contains(it));
@@ -217,7 +217,7 @@ mod tests {
         assert_eq!(known.candidates(&[]), list("lb:1 b:1 c:1"));
         assert_eq!(known.candidates(&configured), list("lb:1 b:1 c:1 a:1"));
         assert_eq!(known.first(&configured).unwrap(), "lb:1");
-        // An address that serves the cluster but does not belong to a member is kept.
+        // `lb:2` returned the member list but is not a member itself, so it is kept in `others`.
         assert!(known.replace_members(&list("b:1 c:1"), "lb:2"));
         assert_eq!(known.others, list("lb:1 lb:2"));
     }

@@ -8,11 +8,13 @@ pub const MAX_DEPTH: usize = 100;
 /// Maximum number of nodes in an expression, including macro expansions. `optMap` duplicates its target, so a short
 /// source could otherwise expand to a tree that exhausts memory.
 const MAX_NODES: usize = 100_000;
-/// Base and per-byte terms of the node limit. The limit grows with the length of the source, so that the cost of
-/// compiling many expressions is linear in their total length. Only nested `optMap` calls come near the limit.
+/// The node limit of an expression is `BASE_NODES` plus `NODES_PER_BYTE` for each byte of source, up to `MAX_NODES`.
+/// Because the limit grows linearly with the source length, the cost of compiling many expressions is linear in their
+/// total length. Only nested `optMap` calls come near the limit.
 const BASE_NODES: usize = 1_000;
 const NODES_PER_BYTE: usize = 8;
-/// Long names and constants count toward the node limit: every this many bytes of text count as one additional node.
+/// Long names and constants count toward the node limit: each `TEXT_BYTES_PER_NODE` bytes of text count as one
+/// additional node.
 const TEXT_BYTES_PER_NODE: usize = 64;
 
 pub const TOO_DEEP: &str = "max recursion depth exceeded: the limit is 100 levels";

@@ -159,8 +159,9 @@ impl Checker {
             }
             (None, Node::Comprehension(fold)) => self.check_comprehension(fold),
         };
-        // Resolving a type charges the type's size against the step limit of type inference. Resolve the type here, so
-        // that an oversized type is rejected before it is compared or printed.
+        // Type inference has a step limit, and resolving a type uses steps in proportion to the size of the type.
+        // Resolve the type here, so that an oversized type exceeds the limit and is rejected before it is compared or
+        // printed.
         self.substitutions.resolve(&found, false);
         if self.substitutions.is_exhausted() {
             return Type::Error;

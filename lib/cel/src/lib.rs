@@ -181,8 +181,8 @@ pub fn regex_cost(text: &str) -> u64 {
 /// Maximum number of issues reported for one expression.
 const MAX_REPORTED_ISSUES: usize = 100;
 
-/// Maximum total size of the source lines that one compile error quotes. Each issue quotes its line, so fewer issues
-/// are reported for a long expression.
+/// Maximum total size of the source lines that are quoted in one compile error. Each issue quotes its whole source
+/// line, so this limit reduces the number of issues that are reported for a long expression.
 const MAX_QUOTED_BYTES: usize = 128 * 1024;
 
 /// Formats each issue with its source line and a caret below its position.

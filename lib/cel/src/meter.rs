@@ -16,8 +16,9 @@ impl EvalError {
     }
 }
 
-/// Maximum number of work steps in one evaluation. Reaching it takes a few tenths of a second. This limit is needed
-/// because the Kubernetes cost model misses some work, such as the deep comparison of two large, equal values.
+/// Maximum number of work steps in one evaluation. An evaluation takes a few tenths of a second to reach this limit.
+/// The limit is needed because the Kubernetes cost model does not count some work, such as the deep comparison of two
+/// large, equal values.
 const MAX_WORK_STEPS: u64 = 10_000_000;
 /// Number of string bytes that count as one work step.
 pub const BYTES_PER_STEP: usize = 64;

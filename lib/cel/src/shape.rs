@@ -70,7 +70,8 @@ pub struct Shape {
 impl Shape {
     /// Creates a schema with the default size bounds for `kind`.
     pub fn of(kind: ShapeKind) -> Shape {
-        // The minimum sizes are those of `""`, `0`, `true`, `{}`, `"0"` and a quoted date.
+        // The minimum sizes are the lengths of the shortest JSON value of each kind: `""`, `0`, `true`, `{}`, `"0"` and
+        // a quoted date.
         let (min_serialized_size, max_elements) = match &kind {
             ShapeKind::String | ShapeKind::Bytes => (2, MAX_REQUEST_BYTES - 2),
             ShapeKind::Any
@@ -122,8 +123,8 @@ impl Shape {
         }
     }
 
-    /// If this schema describes the map of a DRA device's attributes or capacities within one domain, returns the
-    /// schema of the map's values.
+    /// If this schema describes the attributes or the capacities of a DRA device within one domain, returns the schema
+    /// of a single attribute or capacity. Otherwise returns `None`.
     pub fn domain_value_shape(&self) -> Option<&Arc<Shape>> {
         match &self.kind {
             ShapeKind::Map(values)

@@ -228,7 +228,8 @@ fn result_type_and_cost_are_known_statically() {
     let cost = |text: &str| compiled(text).expect(text).max_cost();
     // Two identifiers, two field selections and one comparison.
     assert_eq!(cost("self.replicas > oldSelf.replicas"), 5);
-    // At most ten ports, each costing the field selection, the comparison and the overhead of `all`.
+    // The list has at most ten ports. The cost per port consists of the field selection, the comparison and the
+    // overhead of `all`.
     assert_eq!(cost("self.ports.all(p, p.number > 0)"), 2 + 10 * 6 + 1);
     // The schema does not limit the length of this list.
     assert!(cost("self.tags.all(t, self.tags.exists(u, u == t))") > 10_000_000);

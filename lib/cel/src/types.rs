@@ -107,7 +107,8 @@ impl Type {
         }
     }
 
-    /// Returns the element type and true for an optional type, or the type itself and false.
+    /// For an optional type, returns the wrapped type and `true`. For any other type, returns the type itself and
+    /// `false`.
     pub fn unwrapped(&self) -> (&Type, bool) {
         match self {
             Type::Optional(of) => (of, true),
@@ -269,7 +270,8 @@ impl Substitutions {
             .push((number, self.bindings.insert(number, found)));
     }
 
-    /// Replaces bound type parameters with their types. If `closed` is true, unbound ones become `dyn`.
+    /// Replaces each bound type parameter with the type that it is bound to. If `closed` is true, unbound type
+    /// parameters become `dyn`.
     pub fn resolve(&self, of: &Type, closed: bool) -> Type {
         self.resolve_at(of, closed, 0)
     }

@@ -25,8 +25,8 @@ pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(15);
 /// Timeout of one read attempt, after which the next server is tried.
 const READ_ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Initial backoff after a call has tried every server once, about one local round trip. The backoff doubles up to
-/// `MAX_BACKOFF`, which is about the duration of an election.
+/// Initial backoff after a call has tried every server once. It is about as long as one round trip on a local network.
+/// The backoff doubles up to `MAX_BACKOFF`, which is about the duration of a leader election.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_BACKOFF: Duration = Duration::from_millis(400);
 

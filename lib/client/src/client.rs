@@ -188,7 +188,7 @@ impl Client {
         self.servers.pool.preferred()
     }
 
-    /// Returns a client that shares this one's connections but uses another field manager.
+    /// Returns a client that shares this client's connections but uses a different field manager.
     pub fn with_field_manager(&self, field_manager: &str) -> Client {
         Client {
             servers: self.servers.clone(),
@@ -495,8 +495,8 @@ impl Client {
             } else {
                 options.field_manager.clone()
             };
-            // If the object has a `resourceVersion` and the first attempt succeeded, a retry would fail with a
-            // conflict, so the request is not safe to repeat.
+            // A request with a `resourceVersion` is not safe to repeat. If the first attempt succeeded, it changed the
+            // object's `resourceVersion`, so a retry would fail with a conflict.
             let repeat = if meta::resource_version(object).is_empty() {
                 Repeat::Safe
             } else {

@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Returns the system time, but never goes backwards. If the system clock is set back, this clock keeps advancing from
-/// its last value until the system clock catches up.
+/// Returns the system time, except that the result never goes backwards. If the system clock is set back, this clock
+/// keeps advancing from its last value until the system clock catches up.
 ///
-/// With the plain system clock, setting the time back by an hour would delay a probe that is due in ten seconds by that
-/// hour, and an unresponsive node could appear to have just sent a heartbeat.
+/// Timers that used the system clock directly would break if the time were set back by an hour. A probe that is due in
+/// ten seconds would be delayed by an hour, and an unresponsive node could appear to have just sent a heartbeat.
 pub fn now() -> Timestamp {
     static LAST: Mutex<Option<(Instant, Timestamp)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);

@@ -28,9 +28,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 stream window, large enough that a page of objects does not wait for window updates. It also limits the data
 /// buffered for a watch that the caller does not read.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-/// HTTP/2 connection window. Unread data on any stream counts against this window, so it is large enough for the stream
-/// windows of all 1,000 streams that a server allows. Watches that the caller does not read therefore cannot block
-/// other calls.
+/// HTTP/2 connection window. Unread data on any stream counts against this window. A server allows 1,000 streams per
+/// connection, and this window is large enough for every stream to fill its own stream window. Watches that the caller
+/// does not read therefore cannot block other calls.
 const CONNECTION_WINDOW_BYTES: u32 = 1024 * STREAM_WINDOW_BYTES;
 
 /// A transport stream to a server, below TLS.

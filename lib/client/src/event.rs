@@ -91,7 +91,7 @@ impl EventRecorder {
         self.record_at(event, Timestamp::now());
     }
 
-    /// Queues an event with the given time.
+    /// Queues an event with the given timestamp.
     pub fn record_at(&self, event: Event, at: Timestamp) {
         if let Err(mpsc::error::TrySendError::Full((dropped, _))) = self.queue.try_send((event, at))
         {
@@ -132,7 +132,8 @@ impl EventWriter {
                 };
                 self.written.insert(identity, written);
             }
-            // This is expected in a terminating namespace, which accepts no new events.
+            // Log at debug level only: creating an event is expected to fail in a terminating namespace, which accepts
+            // no new events.
             Err(error) => {
                 tracing::debug!(%error, reason = event.reason, "failed to create an event")
             }
@@ -153,7 +154,7 @@ impl EventWriter {
             .await;
         match patched {
             Ok(_) => true,
-            // The event has expired, so create a new one.
+            // The earlier Event object has expired, so a new Event must be created.
             Err(error) if error.is_not_found() => {
                 self.written.remove(identity);
                 false
@@ -165,7 +166,7 @@ impl EventWriter {
         }
     }
 
-    /// Takes a token from the object's rate limit. Returns false if none is left.
+    /// Takes a token from the object's token bucket. Returns false if the bucket is empty.
     fn allow(&mut self, object: &str, now: Timestamp) -> bool {
         if self.budgets.get_mut(object).is_none() {
             let full = TokenBucket {

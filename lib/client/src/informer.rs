@@ -36,8 +36,9 @@ pub struct InformerOptions {
 /// A change to the watched objects. The consumer must process changes in order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// The object was added or modified. The value is the object's current state without `managedFields`. An update
-    /// that writes the object back without `managedFields` leaves the stored `managedFields` unchanged.
+    /// The object was added or modified. The value is the object's current state without `managedFields`. The consumer
+    /// can still use the value in an update, because the server keeps the stored `managedFields` if an update omits
+    /// them.
     Upsert(Value),
     /// The object was deleted. If the deletion was detected by a relist, only its `apiVersion`, `kind` and `metadata`
     /// (`name`, `namespace`, `uid`) are set.
@@ -171,7 +172,8 @@ fn key(object: &Value) -> (String, String) {
     )
 }
 
-/// Sleeps for 50 to 100 % of `backoff`, then doubles it. The jitter keeps clients from reconnecting simultaneously.
+/// Sleeps for a random 50 to 100 % of `backoff`, then doubles `backoff`. The jitter keeps clients from reconnecting
+/// simultaneously.
 async fn sleep_with_backoff(backoff: &mut Duration) {
     let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
     *backoff = (*backoff * 2).min(MAX_BACKOFF);
@@ -236,8 +238,9 @@ impl Reflector {
             })?;
         let mut previous = std::mem::take(&mut self.known);
         let mut items = list.items;
-        // Deliver the objects in resource version order. A consumer that waits for its own write assumes that it has
-        // seen that write as soon as it receives any greater version.
+        // Deliver the objects in resource version order. Consumers rely on this order when they wait for their own
+        // write to appear: as soon as a consumer receives any greater resource version, it assumes that the write has
+        // already been delivered.
         items.sort_by_key(|object| meta::resource_version(object).parse::<u64>().unwrap_or(0));
         let listed: BTreeSet<_> = items.iter().map(key).collect();
         let was_deleted = |(key, _): &(&(String, String), &ObjectVersion)| !listed.contains(*key);

@@ -30,8 +30,8 @@ use crate::v1::resources_client::ResourcesClient;
 
 /// Delay between the connection attempts to successive addresses, so that a failover usually opens only one connection.
 const SEARCH_STAGGER: Duration = Duration::from_millis(500);
-/// Initial backoff between connection attempts to one address. `MAX_BACKOFF` is high enough to limit the TLS handshake
-/// rate when thousands of clients wait for a quorum.
+/// Initial and maximum backoff between connection attempts to one address. `MAX_BACKOFF` is high enough to limit the
+/// rate of TLS handshakes when thousands of clients are waiting for the cluster to regain quorum.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Poll interval for a server that lacks the `Members` service.
@@ -209,8 +209,8 @@ async fn until_quorum(
         let redial = loop {
             match probe.next().await {
                 Report::Quorum(members) => return (probe, members),
-                // An address that is not a member's may be a load balancer. Reconnect, because a new connection may
-                // reach another server that has quorum.
+                // An address that does not belong to a member may be a load balancer. Reconnect, because the load
+                // balancer may send a new connection to another server that has quorum.
                 Report::NoQuorum if !is_member => break true,
                 Report::NoQuorum | Report::Unsupported => {}
                 Report::Failed => break false,

@@ -175,11 +175,11 @@ impl Pool {
         }
     }
 
-    /// Returns the connection to use after an attempt on `failed`.
+    /// Returns the connection for a call's next attempt, after an attempt on `failed` did not succeed.
     ///
-    /// Once this call has tried the confirmed connection (the connection whose server reports quorum), that connection
-    /// is stored in `tried`. From then on, the call rotates through all addresses without changing the server that
-    /// other calls use.
+    /// The confirmed connection is the connection whose server reports quorum. Once the call has tried the confirmed
+    /// connection, this method stores it in `tried`. The call's later attempts rotate through all addresses, without
+    /// changing the server that other calls use.
     pub fn next(
         &self,
         scope: Scope,
@@ -230,7 +230,8 @@ impl Pool {
         self.confirmed.send_replace(Some(connection.clone()));
     }
 
-    /// If new calls currently try this connection's address first, makes them try the next address first instead.
+    /// If this connection's address is the preferred address for new calls, makes the next address in the list the
+    /// preferred address.
     pub fn leave(&self, connection: &Connection) {
         let next = successor(&self.addresses(Scope::Cluster), &connection.address);
         let mut state = self.state();

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use trireme_identity::{AuthorityError, Credential, ReloadableCertificate, TrustStore};
 
 /// Error text for a server that does not belong to the cluster that issued the join token.
-pub(crate) const OTHER_CLUSTER: &str = "the server does not present the CA that the join token names: \
-     wrong server, or a token of another cluster";
+pub(crate) const OTHER_CLUSTER: &str = "the server's CA does not match the CA hash in the join token: check that the server address and the token \
+     belong to the same cluster";
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {

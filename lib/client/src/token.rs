@@ -20,7 +20,8 @@ pub struct JoinToken {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     #[error(
-        "a join token has three parts, tr1.<secret>.<SHA-256 of the cluster's CA>; copy all of it"
+        "invalid join token: expected three parts, tr1.<secret>.<SHA-256 of the cluster's CA>; check that the \
+         whole token was copied"
     )]
     Shape,
     #[error("unsupported join token version {0:?}: expected tr1")]

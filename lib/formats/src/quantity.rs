@@ -156,7 +156,8 @@ impl Quantity {
             ),
             Scale::Binary(bits) => {
                 let nanos = binary_nanos(&digits, fraction.len(), bits).unwrap_or(MAX_NANOS);
-                // Use decimal notation for a value below 1, because no binary notation parses back to such a value.
+                // Use decimal notation for a value below 1, because formatting such a value in binary notation would
+                // produce a string that does not parse back to the same value.
                 let format = if nanos > 0 && nanos < NANOS_PER_UNIT {
                     Format::DecimalSi
                 } else {

@@ -61,8 +61,8 @@ pub struct Credential {
 pub struct Subject {
     /// The user name.
     pub common_name: String,
-    /// The organization, which Kubernetes interprets as the user's group. Only one is supported, because rcgen keeps
-    /// only one attribute of each type and no built-in identity needs two groups.
+    /// The organization, which Kubernetes interprets as the user's group. Only one organization is supported, because
+    /// rcgen keeps only one attribute of each type and no built-in identity needs two groups.
     pub organization: Option<String>,
     /// IP addresses and DNS names for server authentication; empty for a client certificate.
     pub addresses: Vec<String>,
@@ -76,9 +76,9 @@ impl CertificateAuthority {
         Self::from_pem(&certificate_pem, &key.serialize_pem())
     }
 
-    /// Creates the CA that replaces this CA in a rotation. The certificate chains that the new CA issues include a copy
-    /// of its certificate that is cross-signed by this CA, so clients that trust only this CA also accept those chains.
-    /// Certificates that this CA issued stay valid.
+    /// Creates a new CA that replaces this CA (the old CA) in a rotation. The old CA cross-signs the new CA's
+    /// certificate, and the new CA includes the cross-signed certificate in every chain that it issues. Clients that
+    /// trust only the old CA therefore also accept those chains. Certificates that the old CA issued stay valid.
     pub fn rotate(&self, common_name: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate()?;
         let parameters = root(common_name);

@@ -176,7 +176,8 @@ fn serial_number() -> Result<Vec<u8>, AuthorityError> {
     Ok(number.to_vec())
 }
 
-/// Replaces the certificate's subject and signs it again. This is needed because rcgen writes at most one organization.
+/// Replaces the certificate's subject and signs the certificate again. This step is needed for a subject with several
+/// organizations, because rcgen writes at most one organization.
 fn with_subject(
     certificate: &[u8],
     subject: &[u8],
@@ -315,7 +316,8 @@ mod tests {
         let request = Csr::from_pem(&pem).unwrap();
         assert_eq!(request.dns_names, ["a.example"]);
         assert_eq!(request.ip_addresses, [address]);
-        // Add a second common name by its OID, which rcgen treats as a different attribute type.
+        // Add a second common name. Specify it by OID, so that rcgen treats it as a different attribute type and keeps
+        // both common names.
         let common_name = DnType::CustomDnType(vec![2, 5, 4, 3]);
         parameters.distinguished_name.push(common_name, "other");
         let pem = parameters.serialize_request(&key).unwrap().pem().unwrap();

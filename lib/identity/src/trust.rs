@@ -120,8 +120,8 @@ impl ClientCertVerifier for TrustStore {
         false
     }
 
-    /// Returns no CA names for the TLS certificate request, because the names would become stale after a CA rotation.
-    /// Clients choose their certificate without these hints.
+    /// Returns an empty list of acceptable CA names for the TLS CertificateRequest message, because the names would
+    /// become stale after a CA rotation. Clients choose their certificate without these hints.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

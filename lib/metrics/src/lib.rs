@@ -132,8 +132,8 @@ impl<'a> Encoder<'a> {
     }
 }
 
-/// Writes the series of one metric family. A `Family` mutably borrows the [`Encoder`], so no other family can write
-/// between its lines.
+/// Writes the series of one metric family. A `Family` mutably borrows the [`Encoder`], so the lines of different
+/// families cannot be interleaved.
 pub struct Family<'a> {
     name: &'a str,
     out: &'a mut String,

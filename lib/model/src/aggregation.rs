@@ -1,5 +1,5 @@
-//! API aggregation. Each API group version is served either locally or by an extension API server. In the second case,
-//! the APIService of the group version names the Service of that server.
+//! API aggregation. Each API group version is served either locally or by an extension API server. If an extension API
+//! server serves it, the group version's APIService names the Service through which that server is reached.
 //!
 //! This module computes which local APIServices must exist and whether remote APIServices are available, and it merges
 //! discovery and OpenAPI documents ([`documents`]). The requests to extension API servers are made in `server/api`.
@@ -22,8 +22,8 @@ pub(crate) const LOCAL_MESSAGE: &str = "Local APIServices are always available";
 /// which are created once. It is `true` for the APIServices of CRD groups, which are kept in sync with the CRDs.
 const AUTO_MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
-/// Discovery priorities; clients prefer higher values. Built-in groups rank highest, in the order of the table of
-/// built-in kinds. CRD groups rank below them, with the same priorities as in Kubernetes.
+/// Discovery priorities; clients prefer higher values. Built-in groups have the highest priorities, ranked by their
+/// order in the table of built-in kinds. CRD groups have lower priorities, with the same values as in Kubernetes.
 const BUILT_IN_PRIORITY: usize = 18_000;
 const BUILT_IN_PRIORITY_STEP: usize = 50;
 const BUILT_IN_VERSION_PRIORITY: usize = 100;

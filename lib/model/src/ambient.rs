@@ -12,8 +12,9 @@ pub const LABEL: &str = "istio.io/dataplane-mode";
 pub const AMBIENT: &str = "ambient";
 /// The label value that opts a pod out.
 pub const NONE: &str = "none";
-/// Marks a pod that was enrolled through its namespace's label when the pod was created. A node's watches may deliver
-/// the pod before the namespace's label, so this marker tells the node to fetch the namespace.
+/// Marks a pod that was enrolled in ambient mode at creation because its namespace had the ambient label. A node's
+/// watches may deliver the new pod before they deliver the namespace's label. This marker tells the node to fetch the
+/// namespace instead of relying on its watch.
 pub const ENROLLED_AT_CREATION: &str = "mesh.trireme.io/created-ambient";
 /// Pod condition set by the node. True while the pod's traffic is redirected through the node proxy.
 pub const CONDITION: &str = "mesh.trireme.io/Ambient";

@@ -106,8 +106,8 @@ pub struct InvalidConfiguration {
 }
 
 impl Configuration {
-    /// Parses a configuration in YAML or JSON. `cluster_issuer` is the issuer of the cluster's own tokens; the
-    /// configuration must not list that issuer.
+    /// Parses a configuration in YAML or JSON. `cluster_issuer` is the issuer of the cluster's own tokens, and must not
+    /// appear among the issuers in the configuration.
     ///
     /// # Errors
     /// Returns every validation error, each with its field path.

@@ -7,8 +7,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// Node annotation with the cluster's IPv6 CIDRs, if any. Nodes that joined before IPv6 was enabled learn the CIDRs
-/// from it.
+/// Node annotation that holds the cluster's IPv6 CIDRs, if any. Nodes that joined before IPv6 was enabled learn the
+/// CIDRs from this annotation.
 pub const IPV6_ANNOTATION: &str = "trireme.dev/ipv6";
 
 /// Name of the default ServiceCIDR, which holds the CIDRs from the server flags.

@@ -1,8 +1,8 @@
 //! Structural limits on an object. They are checked before any processing whose cost depends on the object's structure.
 //!
-//! The limit on request size is not enough to bound that cost. Pruning, validation and field tracking build a field
-//! path for each value. Defaulting and validation add data for each list item. A regular expression of a few bytes can
-//! compile to a megabyte.
+//! The limit on request size is not enough to bound that cost, for three reasons. First, pruning, validation and field
+//! tracking build a field path for each value. Second, defaulting and validation add data for each list item. Third, a
+//! regular expression of a few bytes can compile to a megabyte.
 
 use serde_json::Value;
 use trireme_cel as cel;
@@ -19,9 +19,9 @@ pub const MAX_DEPTH: usize = trireme_yaml::MAX_DEPTH;
 /// are reserved for the lists, tables, watch events and admission reviews that wrap the object.
 pub const MAX_STORED_DEPTH: usize = 120;
 
-/// Maximum total number of list items that are themselves objects. Each such item gets defaults, a `managedFields`
-/// entry and possibly several errors. A stored object of the maximum size reaches this count only if its list items
-/// average 15 bytes or less.
+/// Maximum total number of list items that are themselves objects. Such items are limited because each one gets
+/// defaults, a `managedFields` entry and possibly several validation errors. Ordinary objects stay below the limit:
+/// even an object of the maximum stored size reaches it only if its list items average 15 bytes or less.
 pub const MAX_LIST_OBJECTS: usize = 100_000;
 
 /// Limit on the sum of the lengths of all field paths in an object. For a CRD of 1.5 MiB, the sum is about 15 MiB.
@@ -158,8 +158,8 @@ pub(crate) fn check_regex_cost(
 }
 
 /// Sums the compilation cost of all regular expressions in a value, including the constant patterns in CEL expressions.
-/// Patterns and expressions are recognized by the field names that hold them in the kinds for which
-/// [`contains_patterns`] is true.
+/// Regular expressions and CEL expressions are recognized by field name. The recognized names are the field names of
+/// the kinds for which [`contains_patterns`] is true.
 fn regex_cost(value: &Value) -> u64 {
     match value {
         Value::Array(items) => items.iter().map(regex_cost).sum(),

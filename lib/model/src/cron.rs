@@ -1,8 +1,9 @@
 //! Cron schedules: parsing, and computing the next scheduled time.
 //!
 //! A schedule has five fields or is a descriptor such as `@daily`. The time zone database is compiled in, so that all
-//! servers compute the same result. As in Kubernetes, a schedule does not fire at a local time that a daylight saving
-//! change skips, and fires twice at a local time that occurs twice.
+//! servers compute the same result. Daylight saving changes are handled as in Kubernetes. If a change skips the
+//! scheduled local time, the schedule does not fire. If a change repeats the scheduled local time, the schedule fires
+//! twice.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -126,8 +127,8 @@ impl Fields {
             } else if !self.matches_day(at.datetime()) {
                 at = midnight(&at, at.date().tomorrow().ok()?)?;
             } else if !contains(self.hours, at.hour()) {
-                // Advance to the next full hour of local time. Zone offsets and their changes are not always whole
-                // hours.
+                // Advance to the next full hour in local time, not in UTC. The two can differ, because time zone
+                // offsets and daylight saving shifts are not always whole hours.
                 at = at
                     .checked_add((60 - i64::from(at.minute())).minutes())
                     .ok()?;

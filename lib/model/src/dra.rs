@@ -91,5 +91,5 @@ pub fn allocation_conflict(claim: &Value, other: &Value) -> Option<String> {
     let (devices, others) = (exclusive_devices(claim), exclusive_devices(other));
     let device = devices.intersection(&others).next()?.join("/");
     let is_another = meta::uid(claim) != meta::uid(other);
-    is_another.then(|| format!("device {device} is allocated to another claim"))
+    is_another.then(|| format!("device {device} is already allocated to another ResourceClaim"))
 }

@@ -9,11 +9,11 @@ pub struct Indexes(Vec<(i64, i64)>);
 /// The reason that a list of indexes is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IndexesError {
-    #[error("{0:?} is not an index")]
+    #[error("{0:?} is not a valid completion index")]
     NotAnIndex(String),
     #[error("{0:?} is not in increasing order")]
     OutOfOrder(String),
-    #[error("{index} is beyond the last index, {last}")]
+    #[error("index {index} exceeds the highest completion index, {last}")]
     OutOfRange { index: i64, last: i64 },
 }
 
@@ -139,10 +139,10 @@ mod tests {
     #[test]
     fn invalid_set_reports_the_cause() {
         for (text, expected) in [
-            ("a", "\"a\" is not an index"),
+            ("a", "\"a\" is not a valid completion index"),
             ("3,1", "\"1\" is not in increasing order"),
             ("5-3", "\"5-3\" is not in increasing order"),
-            ("1-9", "9 is beyond the last index, 4"),
+            ("1-9", "index 9 exceeds the highest completion index, 4"),
         ] {
             assert_eq!(Indexes::parse(text, 5).unwrap_err().to_string(), expected);
         }

@@ -18,18 +18,18 @@ const SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
 const FORCE_SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/force-ssl-redirect";
 const SUPPORTED: [&str; 4] = [REWRITE_TARGET, USE_REGEX, SSL_REDIRECT, FORCE_SSL_REDIRECT];
 
-/// Size limit for a compiled path regex. It is half of the limit that the gateway proxies enforce. The margin matters
-/// because a proxy that rejects one regex rejects its whole route configuration, which contains the routes of all
-/// Ingresses.
+/// Size limit for a compiled path regex. The limit is half of the limit that the gateway proxies enforce, so that a
+/// proxy never rejects a regex that was accepted here. A proxy that rejects one regex rejects its whole route
+/// configuration, which contains the routes of all Ingresses.
 const MAX_REGEX_BYTES: usize = 128 * 1024;
 
 /// Returns the message that explains why the built-in gateway does not serve an Ingress with these access-control
 /// annotations.
 pub fn access_control_message(annotations: &[&str]) -> String {
     format!(
-        "the built-in gateway does not serve this Ingress, and responds 403 on its paths: it does not implement the \
-         access control in {}. Enforce it with an AuthorizationPolicy and remove the annotations, or use the controller \
-         that they are for",
+        "the built-in gateway does not serve this Ingress and responds 403 on its paths, because the gateway does \
+         not implement the access control in {}. Enforce access control with an AuthorizationPolicy and remove the \
+         annotations, or use an ingress controller that supports them",
         annotations.join(", ")
     )
 }
@@ -88,8 +88,8 @@ impl<'a> Annotations<'a> {
         let is_expression = !is_exact && (self.use_regex || self.rewrite_target.contains('$'));
         let (expression, groups) = match is_expression {
             true => {
-                // Compile the path on its own first, to reject a path whose unbalanced `)` would close the enclosing
-                // group.
+                // The path is embedded in the group `(?i:...)` below. Compile the path on its own first, to reject a
+                // path with an unbalanced `)` that would close that group.
                 compile_regex(path)?;
                 let full_match = format!("(?i:{path}).*");
                 let groups = compile_regex(&full_match)?.captures_len() - 1;

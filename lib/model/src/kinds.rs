@@ -78,9 +78,9 @@ enum Origin {
     Custom(Custom),
 }
 
-/// Declares a constant for each built-in kind, and a table of all built-in kinds. The order of the entries determines
-/// the order in API discovery: of the groups, of each group's versions (preferred version first), and of the resources
-/// in each version.
+/// Declares a constant for each built-in kind, and a table of all built-in kinds. API discovery follows the order of
+/// the entries when it lists the groups, the versions of each group and the resources in each version. The first
+/// version of a group is its preferred version.
 macro_rules! built_in {
     ($($name:ident: $row:path,)*) => {
         $(pub const $name: &Kind = &Kind(Origin::BuiltIn(&$row));)*
@@ -389,8 +389,8 @@ impl Kind {
         }
     }
 
-    /// Returns the kind under which this kind's objects are stored. That is usually the kind itself. For an additional
-    /// view of the same objects, such as an older API version, it is the underlying kind.
+    /// Returns the kind under which this kind's objects are stored, which is usually this kind itself. If this kind is
+    /// only another view of stored objects, such as an older API version, returns the kind that it is a view of.
     pub fn stored(&self) -> Kind {
         match &self.0 {
             Origin::BuiltIn(row) => row.stored.map_or_else(|| self.clone(), Kind::built_in),
@@ -460,8 +460,8 @@ impl Kind {
         self.storage().is_empty()
     }
 
-    /// Returns true if objects are computed on each read: metrics, and read-only views of state that Trireme keeps
-    /// elsewhere.
+    /// Returns true if objects are computed on each read. This applies to metrics, and to read-only views of state that
+    /// Trireme does not store as objects of this kind.
     pub fn is_computed(&self) -> bool {
         self.is_virtual() && self.has_verb("list")
     }

@@ -17,8 +17,8 @@ use crate::{cidr, meta};
 /// API group of these kinds.
 pub const GROUP: &str = "metallb.io";
 
-/// The Service condition that reports whether the Service has an address from a pool. The condition is true exactly as
-/// long as the addresses in the Service's status are reserved for that Service.
+/// The Service condition that reports whether the Service has an address from a pool. The condition is true if and only
+/// if the addresses in the Service's status are reserved for that Service.
 pub const ADDRESS_FROM_POOL: &str = "AddressFromPool";
 
 /// Service annotations, each with its current and its legacy name.

@@ -77,7 +77,7 @@ fn built_in() -> &'static [(String, Document)] {
     })
 }
 
-/// Returns the definitions that every custom resource needs, and all the definitions that these refer to.
+/// Returns the OpenAPI definitions that every custom resource needs, together with all definitions that they reference.
 fn common_definitions() -> &'static Map<String, Value> {
     static COMMON: OnceLock<Map<String, Value>> = OnceLock::new();
     COMMON.get_or_init(|| {

@@ -23,7 +23,7 @@ pub const JSON_PATCH_MAX_OPERATIONS: usize = 10_000;
 pub const JSON_PATCH_MAX_BYTES: usize = 3 * 1024 * 1024;
 
 /// Maximum total number of list items that a JSON patch may shift. An insertion or removal shifts all the items that
-/// follow it. The limit is high enough for every operation of a patch to target the head of a 5,000-item list.
+/// follow it. The limit allows a patch with the maximum number of operations, each of which shifts 5,000 items.
 pub const JSON_PATCH_MAX_SHIFTS: usize = 50_000_000;
 
 /// Applies a JSON patch.
@@ -50,7 +50,8 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
         let converted = replace_as_add(operation, &patched);
         let operation = converted.as_ref().unwrap_or(operation);
         usage.add(operation, &patched)?;
-        // `patch_unsafe` keeps no undo log. None is needed, because the document is discarded on failure.
+        // `patch_unsafe` keeps no undo log. No undo log is needed here, because the patched copy of the document is
+        // discarded on failure.
         json_patch::patch_unsafe(&mut patched, std::slice::from_ref(operation))
             .map_err(|error| rejected(&error.to_string()))?;
     }
@@ -92,8 +93,8 @@ impl Usage {
                 }
             }
         };
-        // Limit the depth: repeated operations could otherwise nest values until cloning or dropping them overflows the
-        // stack.
+        // Limit the nesting depth. Repeated operations could otherwise nest values so deeply that cloning or dropping
+        // the document overflows the stack.
         if inserted.is_some_and(|value| levels(path) + complexity::depth(value) > MAX_DEPTH) {
             return Err(complexity::too_deep(MAX_DEPTH));
         }

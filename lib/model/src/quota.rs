@@ -25,8 +25,8 @@ use crate::typed::Typed;
 /// Quantities by quota resource name.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// The compute resources. A quota can also name them without the `requests.` prefix. If a quota limits CPU or memory,
-/// every container must specify that resource.
+/// The compute resources. A quota can name these resources with or without the `requests.` prefix. If a quota limits
+/// CPU or memory, every container must specify the limited resource.
 const COMPUTE_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 /// Resources with legacy object count quotas, named without the `count/` prefix.
 const LEGACY_COUNTED: [&str; 4] = [
@@ -88,8 +88,8 @@ impl<'a> Tally<'a> {
         }
     }
 
-    /// Starts tracking the quota resources that this kind consumes, at zero usage. Returns true if any of them was not
-    /// tracked yet.
+    /// Starts tracking the quota resources that this kind consumes, with an initial usage of zero. Returns true if at
+    /// least one of those resources was not tracked before.
     pub fn track(&mut self, kind: &Kind) -> bool {
         let charged = self.names.iter().filter(|name| charges(kind, name));
         let before = self.used.len();

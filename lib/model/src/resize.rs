@@ -135,8 +135,8 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// Returns false if the pod's node runs an older release that does not support resizing. Such a node is recognized
-/// because it reports no container resources in the pod status. It would ignore a resize.
+/// Returns false if the pod's node runs an older release that does not support resizing and would ignore a resize. Such
+/// a node can be recognized because it reports no container resources in the pod status.
 fn node_supports_resize(pod: &Value) -> bool {
     let running = items(&pod["status"]["containerStatuses"])
         .iter()

@@ -201,8 +201,8 @@ impl Schedulers {
         self.0.get(if name.is_empty() { DEFAULT } else { name })
     }
 
-    /// Returns the profile with this name, or the default profile if no profile has the name. With this fallback,
-    /// callers can still explain where a pod could be scheduled if its `schedulerName` matches no profile.
+    /// Returns the profile with this name, or the default profile if there is no such profile. The fallback lets
+    /// callers explain where a pod could be scheduled even if the pod's `schedulerName` matches no profile.
     pub fn or_default(&self, name: &str) -> Arc<Scheduler> {
         let found = self.get(name).or_else(|| self.get(DEFAULT)).cloned();
         found.unwrap_or_else(|| Arc::new(Scheduler::with_defaults(DEFAULT)))

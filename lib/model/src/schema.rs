@@ -19,7 +19,8 @@ use serde_json::Value;
 use crate::kinds::Kind;
 use crate::status::{FieldError, Status};
 
-/// Prefix of Istio's type names. Legacy syntax in these types is normalized before the check.
+/// Prefix of Istio's type names. Deprecated syntax in objects of these types is converted to the current syntax before
+/// the schema check.
 const ISTIO_PACKAGE: &str = "io.istio.";
 
 /// The schema of a kind.

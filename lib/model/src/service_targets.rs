@@ -63,9 +63,9 @@ impl Source {
         !selector.is_empty() && selector.iter().all(has)
     }
 
-    /// Returns true if `selector`, which matches no pod, was probably meant to select this source's pods. That is the
-    /// case if the pods share a label key with the selector, declare ports, and match none of the other Services'
-    /// selectors (`others`).
+    /// Returns true if `selector`, which matches no pod, was probably meant to select this source's pods. Three
+    /// conditions must hold: the pods have a label key that the selector uses, they declare ports, and they match none
+    /// of the other Services' selectors (`others`).
     pub fn is_likely_target(&self, selector: &Labels, others: &[Labels]) -> bool {
         let shares_key = selector.keys().any(|key| self.labels.contains_key(key));
         shares_key && !self.ports.is_empty() && !others.iter().any(|other| self.is_selected(other))
@@ -134,7 +134,7 @@ fn check_target_port(index: usize, port: &ServicePort, selected: &[&Source]) -> 
     available.sort();
     available.dedup();
     let available = match available.is_empty() {
-        true => "they have no named ports".to_owned(),
+        true => "the pods have no named ports".to_owned(),
         false => format!("the named ports are {}", available.join(", ")),
     };
     Some(Problem::Port(format!(

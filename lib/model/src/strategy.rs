@@ -34,8 +34,8 @@ pub fn creates_on_update(kind: &Kind) -> bool {
     kind.rules().allows_create_on_update()
 }
 
-/// Returns true if an update must specify a resource version. Updates of Leases must, because clients use Leases for
-/// mutual exclusion.
+/// Returns true if an update must specify a resource version. For example, Leases require a resource version, because
+/// clients use Leases for mutual exclusion.
 pub fn needs_version_on_update(kind: &Kind) -> bool {
     kind.rules().requires_resource_version()
 }

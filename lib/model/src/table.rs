@@ -48,8 +48,8 @@ pub struct Table {
 
 impl Table {
     /// Starts a table. `metadata` is the list metadata (`resourceVersion`, `continue`, `remainingItemCount`), or the
-    /// `resourceVersion` of a single object. `include_columns` exists because a watch sends the column definitions only
-    /// once.
+    /// `resourceVersion` of a single object. If `include_columns` is false, the column definitions are omitted; a watch
+    /// sends them only once.
     pub fn begin(kind: &Kind, metadata: &Value, include_columns: bool) -> Table {
         let columns: Value = match include_columns {
             true => {

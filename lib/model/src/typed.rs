@@ -24,7 +24,7 @@ pub trait Written {
 macro_rules! typed {
     ($($name:ty $(, after $prepare:ident)?;)*) => {
         $(impl Typed for $name {
-            // Inlining would recompile the deserializer in every calling crate.
+            // Never inline this function, because the deserializer would then be compiled again in every calling crate.
             #[inline(never)]
             fn read(value: Value) -> Result<Self> {
                 $(let value = $prepare(value);)?
@@ -34,9 +34,9 @@ macro_rules! typed {
     };
 }
 
-/// Sets a missing `lastTransitionTime` of a status condition to the Unix epoch. On the kinds that use this function,
-/// Kubernetes accepts conditions without the field, but the Rust type requires it. Without this default, one incomplete
-/// condition would make a Service undecodable and cut off its traffic.
+/// Sets a missing `lastTransitionTime` of a status condition to the Unix epoch. For the kinds that use this function,
+/// Kubernetes accepts conditions without the field, but the Rust type requires the field. Without this default, a
+/// Service with one incomplete condition would fail to decode, and traffic to that Service would stop.
 fn default_transition_times(mut object: Value) -> Value {
     let conditions = object.pointer_mut("/status/conditions");
     let conditions = conditions.and_then(Value::as_array_mut).into_iter();

@@ -110,8 +110,8 @@ fn remove_existing(errors: &mut Errors, existing: &[FieldError]) {
     errors.retain(|error| !existing.contains(&key(error)));
 }
 
-/// Checks the kind's field formats: for the fields under `status` if `in_status` is true, and otherwise for all other
-/// fields.
+/// Checks the object's fields against the kind's field formats. If `in_status` is true, checks only the fields under
+/// `status`; otherwise checks all other fields.
 fn check_field_formats(kind: &Kind, in_status: bool, object: &Value, errors: &mut Errors) {
     let all = kind.rules().field_formats().iter();
     let selected = all.filter(|(path, _)| path.starts_with("status.") == in_status);

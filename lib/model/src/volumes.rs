@@ -1,10 +1,11 @@
 //! The names, annotations and finalizers of persistent volumes that both servers and nodes use.
 //!
 //! If a claim's StorageClass has the provisioner [`LOCAL_PATH`], the claim is backed by a directory on the node that
-//! runs its first pod. The controller creates the PersistentVolume with the [`LOCAL_PATH`] finalizer, and the node
-//! creates the directory on first mount. When the volume is deleted, that node deletes the directory and then removes
-//! the finalizer. The controller removes the finalizer only if the Node object has been deleted. After a crash of the
-//! controller or the node, the finalizer therefore still shows that the directory has to be deleted.
+//! runs the claim's first pod. The controller creates the PersistentVolume with the [`LOCAL_PATH`] finalizer, and the
+//! node creates the directory on first mount. When the volume is deleted, that node deletes the directory and then
+//! removes the finalizer. The controller removes the finalizer only if the Node object has been deleted. Because the
+//! finalizer is removed last, it still shows that the directory must be deleted if the controller or the node crashes
+//! partway.
 
 use std::borrow::Cow;
 
@@ -70,9 +71,10 @@ pub fn is_attachment_name(name: &str) -> bool {
 /// Returns a CSI volume's name in the `volumesInUse` and `volumesAttached` lists of a Node's status.
 ///
 /// The two lists prevent a volume from being detached while a pod uses it. The node first adds the volume to
-/// `volumesInUse`, and mounts the volume once both lists contain it. Before the controller detaches a volume, it
-/// removes the volume from `volumesAttached`. That update is based on the same version of the Node in which the
-/// controller saw that the volume was not in `volumesInUse`.
+/// `volumesInUse`, and mounts the volume once both lists contain it. Before the controller detaches a volume, it checks
+/// that the volume is not in `volumesInUse` and removes the volume from `volumesAttached`. The removal is based on the
+/// version of the Node that the controller checked, so it fails with a conflict if the node has added the volume to
+/// `volumesInUse` in the meantime.
 pub fn status_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }

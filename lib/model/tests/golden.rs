@@ -130,8 +130,8 @@ fn run(text: &str) -> String {
                         .expect("the stored object passes the schema check");
                     assert_eq!(redefaulted, object, "{title}: defaults are not idempotent");
                     if kind == kinds::CUSTOM_RESOURCE_DEFINITION {
-                        // Remove the status, because a CRD without a status counts as established, so its kind is
-                        // served.
+                        // Remove the status, so that the CRD's kind is served. A CRD without a status counts as
+                        // established.
                         meta::map_mut(&mut redefaulted).remove("status");
                         let definition = ParsedCrd::read(&redefaulted).expect("a valid CRD");
                         table =

@@ -1,10 +1,10 @@
 //! Estimates the cost of compiling a regular expression, in one pass over the pattern.
 //!
-//! The `regex` crate limits the size of the compiled program, but it applies the limit only after it has built and
-//! case-folded every character class. The limit also applies to each pattern separately, not to all the patterns in an
-//! API object together.
+//! The `regex` crate limits the size of the compiled program, but that limit does not bound the compilation cost. The
+//! crate applies the limit only after it has built and case-folded every character class. It also applies the limit to
+//! each pattern separately, not to all the patterns in an API object together.
 //!
-//! One unit of cost is the cost of one NFA state.
+//! Costs are measured in NFA states: one unit is the cost of compiling one state.
 
 /// Fixed cost of building a matcher.
 const BASE: u64 = 200;
@@ -27,8 +27,8 @@ pub struct Cost {
     pub classes: u64,
 }
 
-/// The number of NFA states in a group so far, and the number in the group's last element. A following repetition such
-/// as `{3}` multiplies the states of the last element.
+/// State counts for the group that is being parsed: `states` is the total number of NFA states so far, and `last` is
+/// the number of states in the group's last element. If a repetition such as `{3}` follows, it multiplies `last`.
 #[derive(Default)]
 struct Group {
     states: u64,

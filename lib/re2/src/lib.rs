@@ -16,8 +16,8 @@ pub use cost::Cost;
 /// length avoids the cost of parsing it.
 pub const MAX_PATTERN_BYTES: usize = 64 * 1024;
 
-/// Limit on [`Cost::classes`]. It allows 500 Unicode classes, or 20 classes that require case folding of all Unicode
-/// code points.
+/// Limit on [`Cost::classes`]. The limit allows 500 Unicode classes, or 20 classes that are each so large that all
+/// Unicode code points must be case-folded.
 pub const MAX_CLASS_COST: u64 = 500_000;
 
 /// Maximum size of one compiled regular expression. The limit bounds total memory, because a cluster with 1,000 CRDs
@@ -31,7 +31,9 @@ pub const MAX_PROXY_COMPILED_BYTES: usize = 256 * 1024;
 /// The reason that a pattern does not compile.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    #[error("error parsing regexp: its {bytes} bytes exceed the limit of {MAX_PATTERN_BYTES}")]
+    #[error(
+        "error parsing regexp: the pattern has {bytes} bytes, which exceeds the limit of {MAX_PATTERN_BYTES}"
+    )]
     TooLong { bytes: usize },
     #[error(
         "error parsing regexp: too many Unicode or case-insensitive classes: their cost of {cost} exceeds the limit of \

@@ -25,9 +25,9 @@ use libyaml::{Event, EventKind, Parser};
 /// that any accepted YAML can be parsed again as JSON.
 pub const MAX_DEPTH: usize = 127;
 
-/// Maximum number of bytes that alias expansion may add, measured as the approximate size in JSON. The limit exceeds
-/// the size of the largest stored object. For an input that is longer than this limit, the limit is the length of the
-/// input.
+/// Maximum number of bytes that alias expansion may add, measured as the approximate size in JSON. This value exceeds
+/// the size of the largest stored object. If the input is longer than this value, alias expansion may add as many bytes
+/// as the input has.
 pub const MAX_ALIAS_BYTES: usize = 2 * 1024 * 1024;
 
 /// Limit on the sum of the nesting depths of all nodes, because libyaml's cost for a token grows with its depth. A CRD
@@ -40,7 +40,8 @@ const MAX_TOTAL_DEPTH_PER_BYTE: usize = 8;
 /// quadratic time. Manifests do not use `%TAG` at all.
 pub const MAX_TAG_DIRECTIVES: usize = 64;
 
-/// Maximum length of a tag. The limit is needed because a `%TAG` prefix is copied into every node that uses it.
+/// Maximum length of a tag. The limit is needed because a `%TAG` prefix is copied into every node that uses the prefix,
+/// so a long prefix would multiply memory use.
 pub const MAX_TAG_BYTES: usize = 256;
 
 /// JSON bytes per node in addition to its content: quotes or brackets, and a separator.
@@ -141,7 +142,8 @@ fn with_unique_anchors(text: &str, end: usize) -> String {
             numbers.insert(name, number);
         }
         renamed.push_str(before);
-        // No anchor is renamed to 0, so an alias of an undefined anchor is still undefined after renaming.
+        // Anchors are renamed to numbers other than 0. An alias of an undefined anchor gets the number 0, so the alias
+        // is still undefined after renaming.
         renamed.push_str(&numbers.get(name).unwrap_or(&0).to_string());
         copied = reference.name.end;
     }
@@ -161,11 +163,12 @@ struct Size {
 struct Usage {
     input_bytes: usize,
     document: usize,
-    /// The open collections, each with the index of its anchor in `sizes`.
+    /// The mappings and sequences that have started but not yet ended. If such a node has an anchor, its entry also
+    /// holds the anchor's index in `sizes`.
     open: Vec<(Size, Option<usize>)>,
     /// The current document's anchors, as indexes into `sizes`.
     anchors: BTreeMap<Vec<u8>, usize>,
-    /// Sizes of anchored nodes; `None` while the node is open.
+    /// The sizes of the nodes that have an anchor. An entry is `None` until the parser reaches the end of the node.
     sizes: Vec<Option<Size>>,
     alias_bytes: usize,
     total_depth: usize,

@@ -69,7 +69,8 @@ impl<'a> Parser<'a> {
         let mut end = 0;
         loop {
             let mut raw = MaybeUninit::<unsafe_libyaml::yaml_event_t>::uninit();
-            // SAFETY: the parser is initialized. A successful call initializes the event, which is copied and then freed once.
+            // SAFETY: the parser is initialized. A successful call initializes the event. The event is copied and then
+            // freed exactly once.
             let (event, is_last) = unsafe {
                 if unsafe_libyaml::yaml_parser_parse(self.raw.cast(), raw.as_mut_ptr()).fail {
                     return Ok(end);

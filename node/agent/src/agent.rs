@@ -237,9 +237,10 @@ pub(crate) async fn run(
     tracing::info!(node = context.config.name, listen = %context.config.listen, "node agent started");
     context.config.ready.notify_one();
 
-    // The event writer exits when the last reference to `context` is dropped, and every subsystem holds such a
-    // reference. Each subsystem's handle is therefore moved into the last task that uses it, so that the handle is
-    // dropped when the task ends. The exception is `pod_manager`, which is dropped at shutdown.
+    // The event writer exits only when the last reference to `context` is dropped, and every subsystem holds such a
+    // reference. This function must therefore not keep the subsystems' handles. It moves each handle into the last task
+    // that uses the handle, so that the handle is dropped when that task ends. The exception is `pod_manager`, which is
+    // dropped at shutdown.
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(event_writer.run());
     tasks.spawn(ipam::watch_pod_cidrs(

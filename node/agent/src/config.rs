@@ -52,8 +52,8 @@ pub struct AgentConfig {
     pub manifests: PathBuf,
     /// `registries.yaml` in k3s's format.
     pub registries: Option<PathBuf>,
-    /// Resolver configuration, usually `/etc/resolv.conf`. It supplies the upstream servers of the node's DNS server
-    /// and the configuration of pods with `dnsPolicy: Default`.
+    /// Path of the resolver configuration, usually `/etc/resolv.conf`. The node's DNS server takes its upstream servers
+    /// from this file, and pods with `dnsPolicy: Default` take their DNS configuration from it.
     pub resolv_conf: PathBuf,
     /// Listen address of the node's DNS server, used as the nameserver in each pod's `resolv.conf`.
     pub cluster_dns: IpAddr,

@@ -49,7 +49,7 @@ struct Plugin {
     /// The driver's name, once it is registered.
     name: Option<DriverName>,
     in_flight: bool,
-    /// Time of the next query, if one is scheduled.
+    /// The time at which the plugin's socket is queried next, if a query is scheduled.
     next_query: Option<Instant>,
     backoff: Duration,
 }
@@ -83,7 +83,8 @@ pub(crate) fn prepare(node: &Path) -> std::io::Result<()> {
 
 type QueryResult = (PathBuf, SocketId, Result<RegisteredDriver, String>);
 
-/// Returns all sockets in a directory tree. Names that start with a dot are skipped as incomplete.
+/// Returns all sockets in a directory tree. An entry whose name starts with a dot is skipped, because it is considered
+/// not ready for use.
 fn sockets(directory: &Path) -> BTreeMap<PathBuf, SocketId> {
     let mut found = BTreeMap::new();
     let mut left = vec![directory.to_owned()];

@@ -42,8 +42,8 @@ pub(crate) fn frame(kind: u8, data: &[u8]) -> Vec<u8> {
 /// A client attached to a container's standard streams. Dropping the handle detaches.
 pub struct AttachHandle {
     /// The container's stdin, or `None` if the container has no stdin. If the container has `stdinOnce` and no TTY,
-    /// shutting down or dropping this writer makes the shim close the container's stdin. In all other cases, doing so
-    /// detaches the client.
+    /// shutting down or dropping this writer makes the shim close the container's stdin. In all other cases, shutting
+    /// down or dropping the writer detaches the client.
     pub stdin: Option<Writer>,
     pub stdout: Option<Reader>,
     /// `None` if the container has a TTY.
@@ -161,8 +161,8 @@ async fn pump_input(
             },
             count = input => match count {
                 Ok(count) if count > 0 => frame(FRAME_STDIN, &buffer[..count]),
-                // Detach when the client's input reaches EOF. The container's stdin stays open in this mode, so nothing
-                // else would end the session.
+                // The client's input has reached EOF. If EOF does not close the container's stdin, detach now, because
+                // nothing else would end the session.
                 _ if !closes_stdin => return,
                 _ => {
                     stdin = None;

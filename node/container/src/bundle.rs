@@ -43,8 +43,9 @@ const READONLY_PATHS: &[&str] = &[
 ];
 
 /// Returns true if a volume mounted at `/dev`, such as the host's `/dev`, already contains device nodes. libcontainer
-/// fails if the nodes that it creates already exist. In that case, a temporary mount covers the volume while
-/// libcontainer creates the nodes, and is unmounted before the entrypoint starts.
+/// fails if a device node that it wants to create already exists. If this function returns true, the shim therefore
+/// hides the volume under a temporary mount while libcontainer creates the device nodes. The temporary mount is removed
+/// before the entrypoint starts.
 pub(crate) fn dev_volume_has_nodes(spec: &ContainerSpec, binds: &[Option<PathBuf>]) -> bool {
     let mut volumes = spec.mounts.iter().zip(binds);
     volumes.any(|(mount, bind)| {
@@ -68,9 +69,12 @@ pub(crate) fn config(
     let standard = standard_mounts(spec.privileged).into_iter();
     let (cover, mut mounts): (Vec<Value>, Vec<Value>) = standard.partition(is_cover);
     mounts.extend(cgroup_v1_mounts(spec));
-    // Two kinds of device need an explicit bind mount. The first is a device that has a different path in a container
-    // with a user namespace: `mknod` is not permitted there, and libcontainer's fallback bind-mounts a host device only
-    // at its host path. The second is a device outside `/dev`, where libcontainer creates no nodes.
+    // A device needs an explicit bind mount in two cases:
+    //
+    // 1. The container has a user namespace, and the device's path in the container differs from its host path. `mknod`
+    //    is not permitted in a user namespace. libcontainer falls back to a bind mount, but only if the two paths are
+    //    the same.
+    // 2. The device's path is outside `/dev`. libcontainer creates device nodes only in `/dev`.
     let needs_bind = |device: &&Device| {
         let has_userns = spec.namespaces.users.is_some();
         (has_userns && device.host_path != device.container_path)
@@ -124,8 +128,8 @@ pub(crate) fn config(
         .collect();
     let masked = !spec.privileged && !spec.unmasked_proc;
     let paths = |list: &[&str]| -> Value { if masked { json!(list) } else { json!([]) } };
-    // Bidirectional propagation needs a shared rootfs. Otherwise libcontainer removes the volume from the host's peer
-    // group.
+    // Bidirectional mount propagation needs a rootfs with shared propagation. Otherwise libcontainer removes the
+    // volume's mount from the host's peer group, and mounts no longer propagate to the host.
     let is_bidirectional = |mount: &Mount| mount.propagation == Propagation::Bidirectional;
     let propagation = match spec.mounts.iter().any(is_bidirectional) {
         true => "shared",
@@ -195,8 +199,8 @@ pub(crate) fn process(
         "oomScoreAdj": spec.oom_score_adj,
     });
     // Omit `noNewPrivileges` unless it is true. If the field is present, even as false, libcontainer drops capabilities
-    // before it loads the seccomp filter. Without `no_new_privs`, loading the filter requires one of the dropped
-    // capabilities.
+    // before it loads the seccomp filter. Loading the filter would then fail, because without `no_new_privs` it
+    // requires a capability that has just been dropped.
     if spec.no_new_privileges {
         process["noNewPrivileges"] = true.into();
     }

@@ -150,8 +150,8 @@ impl Cgroup {
                 fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
             for name in ["cpu", "memory", "pids", "cpuset", "io"] {
                 if available.split_whitespace().any(|c| c == name) {
-                    // This fails if the parent itself contains processes. Setting the limits then fails with a more
-                    // specific error.
+                    // Ignore errors. The write fails if the parent cgroup itself contains processes. In that case,
+                    // setting the limits fails later with a more specific error.
                     let _ = fs::write(directory.join("cgroup.subtree_control"), format!("+{name}"));
                 }
             }
@@ -248,9 +248,10 @@ impl Cgroup {
 
     fn apply_v1(&self, limits: &Limits) -> Result<(), ContainerError> {
         if let Some(bytes) = limits.memory_bytes {
-            // The `memsw` file does not exist if swap accounting is disabled. The `memsw` limit must never be below the
-            // memory limit, so the valid order of the two writes depends on whether the limit increases or decreases.
-            // To cover both cases, write the `memsw` limit before and after the memory limit.
+            // The `memsw` limit (memory plus swap) must never be below the memory limit. It must therefore be written
+            // first when the limit increases, and last when the limit decreases. To cover both cases, write the `memsw`
+            // limit both before and after the memory limit. The `memsw` file does not exist if swap accounting is
+            // disabled.
             let swap = || self.write("memory", "memory.memsw.limit_in_bytes", &bytes.to_string());
             let _ = swap();
             self.write("memory", "memory.limit_in_bytes", &bytes.to_string())?;
@@ -333,8 +334,8 @@ impl Cgroup {
         {
             return;
         }
-        // Fallback for cgroup v1 and kernels before 5.14. Repeat, because a process may fork between the listing and
-        // the signal.
+        // Fallback for cgroup v1 and for kernels before 5.14: list the processes and kill each one. Repeat this,
+        // because a process may fork after it is listed and before it is killed.
         for _ in 0..MAX_KILL_ROUNDS {
             let processes = self.processes();
             if processes.is_empty() {

@@ -1,10 +1,12 @@
 //! Speeds up moving processes between cgroups (cgroup migration) with a warm-up of no-op migrations.
 //!
-//! A migration waits for every CPU to synchronize (an RCU grace period). The wait takes 5 to 20 ms after an idle
-//! period, but almost no time shortly after another migration. A container start performs three migrations, with idle
-//! gaps between them. While container starts are expected, the agent therefore moves itself every few milliseconds into
-//! the cgroup that it is already in. These no-op migrations change nothing, but the real migrations then do not have to
-//! wait.
+//! In the kernel, a migration waits for every CPU to synchronize (an RCU grace period). The wait takes 5 to 20 ms after
+//! an idle period, but almost no time shortly after another migration. A container start performs three migrations,
+//! with idle gaps between them, so each would incur the full wait.
+//!
+//! While container starts are expected, the agent therefore moves itself into its current cgroup every few
+//! milliseconds. These no-op migrations change nothing, but they ensure that each real migration closely follows
+//! another migration and does not have to wait.
 
 use std::fs;
 use std::fs::{File, OpenOptions};
@@ -14,7 +16,8 @@ use std::time::{Duration, Instant};
 use crate::cgroup::Cgroup;
 use crate::runtime::Runtime;
 
-/// Interval between no-op migrations, short enough that the kernel does not return to its idle state.
+/// Interval between no-op migrations. It is short enough that each migration still benefits from the previous one and
+/// does not wait for an RCU grace period.
 const WARMUP_INTERVAL: Duration = Duration::from_millis(3);
 /// How long the no-op migrations continue after a pod or container begins to start. Migrations after this time still
 /// work, but are slower.
@@ -54,7 +57,8 @@ fn open_own_cgroup_procs() -> Option<File> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let path = groups.lines().find_map(|line| line.strip_prefix("0::"))?;
     let processes = Cgroup::new(path).unified()?.join("cgroup.procs");
-    // Inside a container, the same path may refer to a different cgroup.
+    // Check that the cgroup lists this process. If the agent runs inside a container, the path from `/proc/self/cgroup`
+    // may refer to a different cgroup.
     let own = std::process::id().to_string();
     let is_own = fs::read_to_string(&processes)
         .ok()?

@@ -1,7 +1,8 @@
 //! Control socket between the agent and a shim or exec helper. It carries JSON packets and file descriptors
 //! (`SCM_RIGHTS`).
 //!
-//! The socket is the child's stdin, so spawning the child needs neither `fork` nor inheritable descriptors.
+//! The socket is passed to the child process as its stdin. The agent can therefore spawn the child without calling
+//! `fork` and without making any other descriptor inheritable.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};

@@ -48,8 +48,8 @@ impl DeviceRule {
     }
 }
 
-/// Returns the rules that every container gets. They allow creating any device node with `mknod` (but not opening it),
-/// and using terminals and harmless devices such as `/dev/null`.
+/// Returns the device rules that every container gets. The rules allow the container to create any device node with
+/// `mknod`, but not to open that node. They also allow access to terminals and to harmless devices such as `/dev/null`.
 pub(crate) fn default_rules() -> Vec<DeviceRule> {
     use DeviceKind::{Block, Character};
     let mut rules = vec![

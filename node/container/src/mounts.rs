@@ -35,8 +35,8 @@ impl MountPoint {
     }
 }
 
-/// Returns all mounts, oldest first. It does not access the file systems, so an unreachable network file system cannot
-/// block it.
+/// Returns all mounts, oldest first. The function reads only the mount table, so it does not block on an unreachable
+/// network file system.
 pub fn mount_points() -> io::Result<Vec<MountPoint>> {
     let text = std::fs::read_to_string("/proc/self/mountinfo")?;
     Ok(text.lines().filter_map(parse_line).collect())
@@ -149,9 +149,9 @@ fn containing_mount(path: &Path) -> io::Result<MountPoint> {
         .ok_or_else(|| io::Error::other("the path is not on any mount visible to this process"))
 }
 
-/// Rejects a volume that is not on a shared mount. Mounts that the container creates inside such a volume would not
-/// propagate to the host. A CSI driver would then appear to work, but pods would see empty directories instead of the
-/// driver's volumes.
+/// Rejects a bidirectional volume that is not on a shared mount. Mounts that the container creates inside such a volume
+/// would not propagate to the host. A CSI driver in that container would appear to work, but other pods would see empty
+/// directories instead of the volumes that the driver mounted.
 pub(crate) fn require_shared(path: &Path) -> Result<(), ContainerError> {
     let containing = containing_mount(path).map_err(|e| {
         ContainerError::create(format!(

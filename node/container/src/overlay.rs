@@ -1,7 +1,7 @@
 //! OverlayFS root file system of a container: the image layers plus a writable upper layer.
 //!
-//! It is mounted with `fsopen` and one `lowerdir+` option per layer, because `mount(2)` truncates its options at one
-//! page and then reports a misleading "not found" error.
+//! The overlay is mounted with `fsopen` and one `lowerdir+` option per layer. `mount(2)` is avoided because it
+//! truncates its option string to one memory page and then reports a misleading "not found" error.
 
 use std::fs::{self, File};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -38,7 +38,7 @@ pub(crate) fn mount(
     // The overlay's root directory takes its mode and owner from the upper layer.
     copy_root_attributes(layers, upper)?;
     let mut lower = Vec::with_capacity(layers.len());
-    // The kernel takes the first `lowerdir+` as the topmost.
+    // Pass the layers in reverse order, because the kernel treats the first `lowerdir+` option as the topmost layer.
     for layer in layers.iter().rev() {
         lower.push(File::open(layer).map_err(|e| ContainerError::io("open layer", layer, e))?);
     }
@@ -80,8 +80,8 @@ fn mount_with_fsopen(
     if let Some(label) = label {
         rustix::mount::fsconfig_set_string(context.as_fd(), "context", label)?;
     }
-    // The upper layer is discarded with the container, so syncing it is unnecessary. Kernels before 5.10 do not support
-    // this option.
+    // `volatile` disables syncing of the upper layer, which is unnecessary because the layer is discarded with the
+    // container. Errors are ignored, because kernels before 5.10 do not support this option.
     let _ = rustix::mount::fsconfig_set_flag(context.as_fd(), "volatile");
     rustix::mount::fsconfig_create(context.as_fd())?;
     let mounted = rustix::mount::fsmount(
@@ -104,8 +104,8 @@ fn mount_with_fsopen(
 fn set_directory(context: &OwnedFd, key: &str, directory: &File) -> Result<(), rustix::io::Errno> {
     match rustix::mount::fsconfig_set_fd(context.as_fd(), key, directory.as_fd()) {
         Ok(()) => Ok(()),
-        // The kernel is older than 6.5. Do not fall back to a string option, because such a kernel accepts any string
-        // at this point and logs an error later.
+        // The kernel is older than 6.5. Do not retry with the path as a string option, because such a kernel accepts
+        // any string in this call and then logs an error later.
         Err(error @ rustix::io::Errno::OPNOTSUPP) => Err(error),
         Err(_) => rustix::mount::fsconfig_set_string(context.as_fd(), key, fd_path(directory)),
     }

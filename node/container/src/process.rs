@@ -11,7 +11,7 @@ pub(crate) struct ProcessIdentity {
     pub pid: u32,
     /// Clock ticks since boot (field 22 of `/proc/pid/stat`).
     pub start_ticks: u64,
-    /// Identifies the boot, because the same PID and start time can recur after a reboot.
+    /// Identifies the boot in which the process ran, because the same PID and start time can recur after a reboot.
     pub boot: u64,
 }
 
@@ -36,9 +36,9 @@ impl ProcessIdentity {
         (start_ticks(self.pid)? == self.start_ticks).then_some(descriptor)
     }
 
-    /// Returns true if any thread of the process is still running. Checking the main thread is not enough: it can
-    /// become a zombie long before the other threads exit, and a thread that is blocked on disk I/O keeps the process's
-    /// files open.
+    /// Returns true if any thread of the process is still running. Checking only the main thread is not enough, because
+    /// the main thread can become a zombie long before the other threads exit. A thread that is blocked on disk I/O,
+    /// for example, still keeps the process's files open.
     pub fn is_alive(&self) -> bool {
         stat(self.pid).is_some_and(|stat| {
             let has_exited = matches!(stat.state, 'Z' | 'X') && stat.threads <= 1;

@@ -62,7 +62,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a killed container to be reaped. It is only exceeded if processes are stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of exit notifications that a subscriber can lag behind before it must call `list`.
+/// Capacity of the exit notification channel. A subscriber that falls further behind than this misses notifications and
+/// must call `list`.
 const EXIT_QUEUE: usize = 1024;
 pub(crate) const CONTAINERS_DIR: &str = "containers";
 
@@ -248,8 +249,8 @@ impl Runtime {
         let log_path = directory.join(SHIM_LOG);
         let log =
             fs::File::create(&log_path).map_err(|e| ContainerError::io("create", &log_path, e))?;
-        // The shim inherits this file lock. A restarted agent can therefore detect a running shim even if the shim has
-        // not written `shim.json` yet.
+        // The shim inherits this lock on its log file. A restarted agent can test the lock to detect a running shim,
+        // even if the shim has not written `shim.json` yet.
         log.lock()
             .map_err(|e| ContainerError::io("lock", &log_path, e))?;
         let path = directory.display().to_string();

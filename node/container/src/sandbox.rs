@@ -79,8 +79,8 @@ impl PodSandbox {
         }
     }
 
-    /// If the pod has a user namespace, returns the network namespace that the user namespace owns. The pod's network
-    /// must be set up in that network namespace.
+    /// If the pod has a user namespace, returns the path of the network namespace that was created with it. The caller
+    /// must set up the pod's network in this network namespace, because the user namespace owns it.
     pub fn network(&self) -> Option<PathBuf> {
         let users = self.users.as_ref()?;
         Some(users.namespace.with_file_name("net"))
@@ -262,7 +262,7 @@ impl Runtime {
         })
     }
 
-    /// Starts PID 1 of a shared PID namespace. It only reaps zombies.
+    /// Starts the init process (PID 1) of a shared PID namespace. The process does nothing except reap zombies.
     fn start_pid_init(
         &self,
         pod: &Cgroup,
@@ -356,13 +356,14 @@ impl PodSandbox {
     }
 }
 
-/// Returns true if `path` is on a file system of type `magic`. Used to detect that a mount has disappeared, because the
-/// path then reports the type of the underlying file system.
+/// Returns true if `path` is on a file system of type `magic`. This detects whether a mount has disappeared: after an
+/// unmount, the path reports the type of the underlying file system instead.
 fn has_fs_type(path: &Path, magic: FsType) -> bool {
     statfs(path).is_ok_and(|found| found.filesystem_type() == magic)
 }
 
-/// Creates the namespaces on a temporary thread and pins them with bind mounts.
+/// Creates the namespaces on a temporary thread, and bind-mounts their namespace files so that the namespaces outlive
+/// the thread.
 fn pin_namespaces(
     ipc: Option<&Path>,
     uts: Option<&Path>,

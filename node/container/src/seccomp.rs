@@ -1,8 +1,8 @@
 //! Seccomp profiles (`securityContext.seccompProfile`).
 //!
 //! The `RuntimeDefault` profile denies syscalls that affect kernel state outside the container's namespaces, unless the
-//! container has the capability that governs them (see capabilities(7)). Syscalls unknown to the installed libseccomp
-//! return `ENOSYS`, so that applications fall back to older ones.
+//! container has the capability that governs the syscall (see capabilities(7)). Syscalls that the installed libseccomp
+//! does not know return `ENOSYS`, so that applications fall back to older syscalls.
 
 use std::path::Path;
 
@@ -15,7 +15,8 @@ use crate::spec::Seccomp;
 /// Restricted syscalls, grouped by the capability that allows them. A syscall listed under several capabilities needs
 /// only one of those capabilities. The syscalls listed under the empty string are always denied.
 const RESTRICTED_SYSCALLS: &[(&str, &[&str])] = &[
-    // Keyrings, page migration and io_uring are not namespaced. Most of the other syscalls are obsolete.
+    // The syscalls that are always denied. The syscalls for keyrings, page migration and io_uring are denied because
+    // those features are not isolated by namespaces. Most of the other syscalls in this list are obsolete.
     (
         "",
         &[
@@ -139,8 +140,8 @@ fn runtime_default(capabilities: &[String]) -> Value {
     denied.sort_unstable();
     denied.dedup();
     let may_create_namespaces = has("CAP_SYS_ADMIN");
-    // These syscalls are allowed depending on their arguments. `clone3` passes its arguments in memory, which seccomp
-    // cannot inspect.
+    // Whether these syscalls are allowed depends on their arguments. `clone3` is a special case, because it passes its
+    // arguments in memory, where seccomp cannot inspect them.
     let mut conditional = vec!["personality", "socket"];
     if !may_create_namespaces {
         conditional.extend(["clone", "clone3"]);

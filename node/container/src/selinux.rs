@@ -17,8 +17,9 @@ const PROC_ROOT_INODE: u64 = 1;
 const MQUEUE_MAGIC: FsWord = 0x1980_0202;
 const MQUEUE_PATH: &str = "/dev/mqueue";
 
-/// Sets the SELinux label for this process's next `execve`. At this point `/proc` is already the container's `/proc`,
-/// so the path is verified first. Otherwise, a volume mounted on that path could intercept the write.
+/// Sets the SELinux label for this process's next `execve` by writing to a file under `/proc`. At this point `/proc` is
+/// already the container's `/proc`, so the function first verifies that the file really is on procfs. Otherwise, a
+/// volume mounted over the file's path could intercept the write.
 pub(crate) fn set_exec_label(label: &str) -> io::Result<()> {
     let proc = directory("/proc")?;
     if rustix::fs::fstatfs(&proc)?.f_type != PROC_SUPER_MAGIC

@@ -171,8 +171,8 @@ pub enum MountSource {
         size_bytes: Option<u64>,
         mode: u32,
     },
-    /// The image's own content at the destination, created as a directory if missing. It is writable even if the rootfs
-    /// is read-only.
+    /// A mount that contains the image's own files at the mount destination. If the image has nothing at that path, a
+    /// directory is created. The mount is writable even if the rootfs is read-only.
     Image,
     /// An image volume: the layers of another image (base layer first), optionally restricted to `sub_path`.
     Layers {

@@ -197,7 +197,8 @@ mod tests {
         let volume = tempfile::tempdir().expect("directory");
         std::fs::create_dir(volume.path().join("old")).expect("directory");
         let old = std::fs::metadata(volume.path().join("old")).expect("metadata");
-        // Any common umask would clear some bits of 0777.
+        // Any common umask would clear some bits of mode 0777, so this mode shows whether `resolve` restores those
+        // bits.
         resolve(
             volume.path(),
             Path::new("old/new/deep"),

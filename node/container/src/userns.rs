@@ -24,9 +24,9 @@ fn is_supported_kernel(release: &str) -> bool {
 }
 
 impl Runtime {
-    /// Creates a user namespace and the pod namespaces that it owns, and pins each namespace in `directory` under the
-    /// name of its type. The work is done in a helper process, because only a single-threaded process can enter a user
-    /// namespace.
+    /// Creates a user namespace and the other pod namespaces, which the user namespace owns. Each namespace is pinned
+    /// with a bind mount in `directory`, on a file named after the namespace type. A helper process does the work,
+    /// because only a single-threaded process can enter a user namespace.
     pub(crate) fn create_userns_namespaces(
         &self,
         spec: &SandboxSpec,

@@ -57,12 +57,13 @@ impl ShimProcess {
     }
 }
 
-/// Returns true if a previous agent started a shim in `directory`. If the shim is still starting, waits until it has
-/// written its identity.
+/// Returns true if a previous agent process started a shim in `directory`. If the shim is still starting, waits until
+/// the shim has written its process identity to `shim.json`.
 pub(crate) async fn shim_was_started(directory: &Path, timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
     loop {
-        // Check the lock before the state files, because a shim writes no more files after releasing the lock.
+        // Check the lock before the state files. A shim writes no files after it has released the lock, so if the lock
+        // is free, the state files that are checked next are final.
         let is_locked =
             File::open(directory.join(SHIM_LOG)).is_ok_and(|log| log.try_lock().is_err());
         let state_files = [SHIM_FILE, STATE_FILE, EXIT_FILE];

@@ -63,7 +63,7 @@ pub(crate) fn import(
     }
 }
 
-/// Returns the full image name in an index entry's annotations. A bare tag does not count.
+/// Returns the full image name from an index entry's annotations. An annotation that contains only a tag is ignored.
 fn annotated_name(entry: &Descriptor) -> Option<&String> {
     let annotation = |name| entry.annotations.get(name);
     annotation(NAME_ANNOTATION)

@@ -69,7 +69,7 @@ impl Blobs {
     }
 
     /// Stores a layer from an archive and returns its descriptor. If `compress` is true, an uncompressed layer is
-    /// gzipped first. Compression changes the layer's digest, so it is only valid if no manifest references the
+    /// gzipped first. Compression changes the layer's digest, so set `compress` only if no manifest references the
     /// original digest.
     pub fn store_layer(
         &self,

@@ -141,11 +141,11 @@ struct Builder<'a> {
     stages: Vec<Stage<'a>>,
     /// Values of the predefined `ARG`s and of the `ARG`s declared before the first `FROM`.
     globals: BTreeMap<String, String>,
-    /// Names of the `--build-arg` values that an `ARG` has used.
+    /// The names of the `--build-arg` options that have been used by an `ARG` instruction.
     used_args: BTreeSet<String>,
     /// Completed stages, by index.
     built: BTreeMap<usize, Draft>,
-    /// The value of `SOURCE_DATE_EPOCH`. Later file modification times are clamped to this value.
+    /// The value of `SOURCE_DATE_EPOCH`. File modification times that are later than this value are clamped to it.
     source_date_epoch: Option<u64>,
 }
 

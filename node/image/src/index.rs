@@ -103,7 +103,7 @@ impl IndexFile {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Index::default(),
             Err(e) => return Err(ImageError::io("read", &path, e)),
         };
-        // Ignore images that are missing a layer.
+        // Ignore an image if any of its layers is missing from the layer store.
         index
             .images
             .retain(|_, r| r.layers.iter().all(|l| layers.size_bytes(l).is_some()));

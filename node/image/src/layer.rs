@@ -215,7 +215,8 @@ impl Layers {
     pub fn move_for_deletion(&self, digest: &str) -> Result<Option<(PathBuf, u64)>, ImageError> {
         let trash = self.temporary("removed");
         let size_bytes = self.size_bytes(digest).unwrap_or(0);
-        // Hold the lock across the rename, so that no pull can pin the layer in between.
+        // Hold the lock across the rename, so that no pull can pin the layer after the check below but before the layer
+        // is moved.
         let pinned = lock(&self.pinned);
         if pinned.contains_key(digest) {
             return Ok(None);
@@ -248,7 +249,8 @@ fn link_tree(source: &Path, target: &Path) -> io::Result<()> {
     File::open(target)?.set_modified(metadata.modified()?)
 }
 
-/// Decompresses an archive based on its magic bytes, because media types are unreliable.
+/// Decompresses an archive. The compression format is detected from the archive's magic bytes, because media types are
+/// unreliable.
 pub(crate) fn decompress<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut reader = BufReader::with_capacity(READ_BUFFER_BYTES, archive);
     let start = io::BufRead::fill_buf(&mut reader)?;

@@ -107,7 +107,7 @@ pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageErro
                 .to_string(),
         )),
         _ => Err(invalid(
-            "manifest: neither an image nor an index".to_string(),
+            "the manifest is neither an image manifest nor an image index".to_string(),
         )),
     }
 }
@@ -156,7 +156,7 @@ pub(crate) fn select_platform(
                 .is_some_and(|p| p.os == "linux" && p.architecture == host_architecture)
         })
         .collect();
-    // Prefer the baseline variant, which every CPU of the architecture can run.
+    // Prefer the entry for the baseline CPU variant, because every CPU of the architecture can run it.
     matching.sort_by_key(|d| {
         d.platform
             .as_ref()

@@ -1,7 +1,8 @@
 //! Pads a tar stream with zeros to a full 512-byte block.
 //!
-//! An archive whose writer was never closed ends mid-block. umoci produces such layers, and Go's tar reader accepts
-//! them. A layer that is really truncated still fails its digest check.
+//! If the tool that wrote a tar archive never closed it, the archive ends in the middle of a block. The image tool
+//! umoci produces such layers, and Go's tar reader accepts them. Padding does not hide real truncation, because a
+//! truncated layer still fails its digest check.
 
 use std::io::{self, Read};
 

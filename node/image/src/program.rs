@@ -41,9 +41,9 @@ fn header(kind: EntryType, mode: u32) -> Header {
     header
 }
 
-/// Builds a layer that contains the binary at the absolute path `target`. For each of `aliases`, the same directory
-/// gets a link to the binary. The layer also contains the binary's interpreter and libraries, `/tmp`, the system CA
-/// bundle, and a user with the given name and UID.
+/// Builds a layer that contains the binary `program` at the absolute path `target`. For each name in `aliases`, a link
+/// to the binary is created in the binary's directory. The layer also contains the binary's interpreter and libraries,
+/// `/tmp`, the system CA bundle, and a user with the given name and UID.
 ///
 /// # Errors
 /// Fails if the binary is unreadable or not ELF, or if one of its libraries is missing.

@@ -109,7 +109,8 @@ pub(crate) async fn resolve(
                         failures.push(error);
                     }
                     if !denied {
-                        // Other credentials would not fix this error.
+                        // Stop trying credentials for this endpoint, because other credentials would not fix this
+                        // error.
                         break;
                     }
                 }
@@ -254,7 +255,8 @@ pub(crate) async fn fetch_layers(
             missing = missing.saturating_add(layer.size);
         }
     }
-    // Fail early rather than fill the disk that running pods use.
+    // Check the free disk space before downloading. Failing early is better than filling the disk that running pods
+    // also use.
     let disk = rustix::fs::statvfs(&store.root)
         .ok()
         .filter(|it| it.f_blocks > 0);
@@ -328,7 +330,8 @@ async fn fetch_layer(
     let digest = descriptor.digest.clone();
     let reference = reference.to_string();
     tokio::task::spawn_blocking(move || {
-        // Move the lock into the blocking task, which keeps running if the pull is cancelled.
+        // Move the layer lock into the blocking task. The task keeps running if the pull is cancelled, and the layer
+        // must stay locked until the task ends.
         let _layer_lock = layer_lock;
         if store.layers.size_bytes(&diff_id).is_none() {
             let file = File::open(&blob.0).map_err(|e| ImageError::io("open", &blob.0, e))?;

@@ -42,7 +42,7 @@ pub(crate) struct Endpoint {
     /// Host and port, used as the key in `configs`.
     pub host: String,
     pub repository: String,
-    /// True if this endpoint is only tried when the previous one is unreachable.
+    /// True if this endpoint is tried only when the previous endpoint in the list is unreachable.
     pub fallback: bool,
     /// The upstream registry, sent to a mirror as the `ns` query parameter.
     pub namespace: Option<String>,

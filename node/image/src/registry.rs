@@ -167,8 +167,8 @@ impl Session {
     }
 
     /// Returns a tag's digest from a HEAD request, which does not count against pull rate limits. Returns `None` on an
-    /// error status, because a HEAD response has no body that explains the error. The GET request that follows reports
-    /// the error instead.
+    /// error status, because a HEAD response has no body that explains the error. The caller then sends a GET request,
+    /// whose response does explain the error.
     pub async fn digest(&self, version: &str) -> Result<Option<String>, RegistryError> {
         let url = self.url("manifests", version)?;
         let response = self

@@ -20,8 +20,8 @@ impl StagingDir {
     pub fn new(parent: &Path) -> io::Result<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         fs::create_dir_all(parent)?;
-        // Lock the parent directory. Otherwise another process could treat the new directory as abandoned in the moment
-        // between its creation and its locking.
+        // Lock the parent directory. Otherwise, after the new directory is created but before it is locked, another
+        // process could treat it as abandoned.
         let _parent_lock = flock_exclusive(parent)?;
         loop {
             let number = NEXT.fetch_add(1, Ordering::Relaxed);

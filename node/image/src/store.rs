@@ -157,8 +157,8 @@ impl ImageStore {
         secrets: &PullSecrets,
         progress: &PullProgress,
     ) -> Result<Image, ImageError> {
-        // A store that retains blobs may have an image but lack some of the image's blobs. In such a store, never treat
-        // the local image as up to date.
+        // A store that retains blobs may list an image even though some of the image's blobs are missing. In such a
+        // store, never treat the local image as up to date, so that the pull fetches the missing blobs.
         let local = self
             .get(&key(parsed))?
             .filter(|_| self.inner.blobs.is_none());
@@ -195,8 +195,8 @@ impl ImageStore {
         )
     }
 
-    /// Imports a single-layer image from an uncompressed tar archive. If `reference` was the only name of an older
-    /// image, `collect` removes the older image once it is unused.
+    /// Imports a single-layer image from an uncompressed tar archive and names it `reference`. If an older image had
+    /// `reference` as its only name, `collect` removes the older image once no container uses it.
     pub fn import_builtin<'a>(
         &'a self,
         reference: &'a str,
@@ -334,7 +334,7 @@ impl ImageStore {
                     .iter()
                     .any(|(n, v)| v.id == removed.id && !n.contains('@'));
                 if !others_tagged {
-                    // A digest reference is removed together with the image's last tag.
+                    // When an image's last tag is removed, its remaining digest references are removed too.
                     index.names.retain(|_, n| n.id != removed.id);
                 }
                 removed.id
@@ -346,9 +346,9 @@ impl ImageStore {
         })
     }
 
-    /// Garbage-collects images that are neither in `used` (names or IDs) nor manually imported, and layers that belong
-    /// to no image. The layer directories in `used_layers` are kept even if no image refers to them, because containers
-    /// still use them. Returns the number of bytes freed.
+    /// Garbage-collects unused images and layers, and returns the number of bytes freed. An image is removed unless
+    /// `used` contains its name or ID, or the image was imported manually. A layer is removed if it belongs to no
+    /// image, unless its directory is in `used_layers`, which lists the layers that containers still use.
     pub fn collect<'a>(
         &'a self,
         used: &'a BTreeSet<String>,

@@ -130,7 +130,8 @@ impl Unpacker {
             }
             _ => self.create_entry(entry, kind, &parent, &file_name, &path, &attributes),
         };
-        // Invalidate the cached parent, which this entry may have replaced.
+        // Cache the parent directory only after a regular file. An entry of any other type may have replaced the parent
+        // directory.
         if !kind.is_file() {
             self.parent = None;
         } else {
@@ -187,7 +188,8 @@ impl Unpacker {
                 }
                 key => {
                     if let Some(attribute) = key.strip_prefix(PAX_ATTRIBUTE_PREFIX)
-                        // Drop `trusted.*` attributes, which could make OverlayFS redirect to another path.
+                        // Drop `trusted.*` extended attributes. OverlayFS interprets some of them, so a malicious layer
+                        // could use them to redirect a lookup to another path.
                         && !attribute.starts_with("trusted.")
                     {
                         attributes
@@ -395,7 +397,7 @@ fn relative(name: &[u8]) -> Result<PathBuf, &'static str> {
             Component::Normal(part) => path.push(part),
             Component::RootDir | Component::CurDir => {}
             Component::ParentDir | Component::Prefix(_) => {
-                return Err("the path leads outside the layer");
+                return Err("the entry's path points outside the layer");
             }
         }
     }

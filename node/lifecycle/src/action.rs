@@ -157,8 +157,8 @@ pub enum Action {
     Resize {
         /// Names and attempts of the containers that are resized without a restart.
         containers: Vec<(String, u32)>,
-        /// True if no other container is still running with its resources from before the resize, so the pod cgroup can
-        /// get its final limits.
+        /// True if, after this action, no container is still running with its old resources. The pod cgroup can then be
+        /// set to its final limits.
         last: bool,
     },
     /// Marks the container as stopping. This only changes the pod's runtime state. Later plans contain the individual
@@ -173,7 +173,8 @@ pub enum Action {
         /// Grace period in seconds before the container is killed.
         grace_s: u64,
     },
-    /// Sends a signal to the container's init process. The result is the container's exit.
+    /// Sends a signal to the container's init process. There is no direct result, but `Exited` is reported when the
+    /// container exits.
     Signal {
         /// The container name.
         container: String,
@@ -206,8 +207,8 @@ pub enum Action {
     /// Records that all containers have stopped for `RestartAllContainers`, so that the pod starts again from its first
     /// init container. This only changes the pod's runtime state.
     RestartAll,
-    /// Notes that the `BackOff` event for the current restart delay was recorded. This only changes the pod's runtime
-    /// state.
+    /// Remembers that the `BackOff` event has already been recorded for the container's current restart delay. This
+    /// only changes the pod's runtime state.
     BackOffReported {
         /// The container name.
         container: String,

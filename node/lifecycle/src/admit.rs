@@ -22,9 +22,11 @@ pub(crate) fn amount(
     Quantity::parse(&pod_list?.get(name)?.0).ok()
 }
 
-/// Returns a pod's effective requests, which are the larger of two values. The first is the sum over all app containers
-/// and sidecars. The second is the peak during initialization: the highest total of one init container plus the
-/// sidecars that start before it.
+/// Returns a pod's effective requests. For each resource, this is the larger of two values:
+///
+/// - The sum of the requests of all app containers and sidecars.
+/// - The peak during initialization. While an init container runs, the pod needs that container's request plus the
+///   requests of the sidecars that start before it.
 pub fn requests(pod: &Pod) -> Requests {
     let Some(spec) = &pod.spec else {
         return Requests::default();

@@ -6,8 +6,8 @@ use crate::runtime::{
 };
 use jiff::Timestamp;
 
-/// Returns the volume state for a setup that was interrupted. The setup is retried immediately, or the volumes are
-/// cleaned up if the pod terminates first.
+/// Returns the state to record when volume setup was interrupted. In this state, the setup is retried immediately. If
+/// the pod terminates before the retry, the volumes are cleaned up instead.
 pub(crate) fn interrupted_volume_state() -> VolumeState {
     VolumeState::Failed(Failure {
         reason: "FailedMount".to_owned(),
@@ -18,11 +18,11 @@ pub(crate) fn interrupted_volume_state() -> VolumeState {
 }
 
 impl PodRuntime {
-    /// Resets the actions that the previous agent started, because their results will never be reported. Container
-    /// states are left unchanged. For each container that the agent finds in the runtime, the agent reports `Started`,
-    /// `Exited` or `StartFailed`.
+    /// Resets the actions that the previous agent process started, because their results will never be reported.
+    /// Container states are left unchanged: the agent updates them separately, by reporting `Started`, `Exited` or
+    /// `StartFailed` for each container that it finds in the container runtime.
     ///
-    /// `exists` returns true if the runtime has the container with the given name and attempt.
+    /// `exists` returns true if the container runtime has the container with the given name and attempt.
     pub fn adopt(&mut self, exists: impl Fn(&str, u32) -> bool) {
         if self.devices == DeviceState::Asked {
             self.devices = DeviceState::Doubtful;

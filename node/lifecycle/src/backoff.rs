@@ -15,9 +15,9 @@ pub const PULL_ERROR_SHOWN_S: i64 = 2;
 /// Initial backoff for retrying volume setup, sandbox creation or an invalid container configuration. The backoff
 /// doubles after each failure.
 pub const RETRY_INITIAL_MS: i64 = 500;
-/// Maximum backoff for retrying volume setup, sandbox creation or an invalid container configuration. A change to a
-/// ConfigMap or Secret triggers an immediate retry, so the backoff matters only if the agent does not watch the cause
-/// of the failure.
+/// Maximum backoff for retrying volume setup, sandbox creation or an invalid container configuration. If the failure is
+/// fixed by a change that the agent watches, such as a change to a ConfigMap or Secret, the agent retries immediately.
+/// The backoff matters only for other causes of failure.
 pub const RETRY_MAX_MS: i64 = 20_000;
 
 /// Adds seconds to a timestamp, saturating on overflow.

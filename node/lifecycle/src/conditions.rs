@@ -40,7 +40,8 @@ pub(crate) fn conditions(
         ("Ready", ready),
         ("ContainersReady", containers_ready),
     ];
-    // A Job's pod failure policy uses this condition to recognize that the pod did not cause the failure.
+    // Add the `DisruptionTarget` condition after a node-pressure eviction. A Job's pod failure policy uses this
+    // condition to recognize that the pod itself did not cause the failure.
     if let Some(outcome) = runtime
         .outcome
         .as_ref()

@@ -194,7 +194,8 @@ pub fn may_mount(node: &Node, name: &str) -> bool {
     used.any(|it| it == name) && attached.any(|it| it.name == name)
 }
 
-/// The resize states of a PVC whose volume has been expanded but whose file system has not.
+/// The resize states in which the controller has expanded a PVC's volume, but the node has not yet expanded the file
+/// system.
 const NODE_RESIZE_STATES: [&str; 2] = ["NodeResizePending", "NodeResizeInProgress"];
 /// The PVC conditions that are removed once the file system is expanded.
 const RESIZE_CONDITIONS: [&str; 2] = ["FileSystemResizePending", "Resizing"];

@@ -54,7 +54,8 @@ pub enum DeviceState {
     Asked,
     /// The devices are allocated.
     Given,
-    /// The devices may have been allocated before a reboot or an agent restart.
+    /// It is unknown whether the devices are allocated. They may have been allocated before a reboot or an agent
+    /// restart.
     Doubtful,
 }
 

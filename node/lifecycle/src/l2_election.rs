@@ -1,13 +1,13 @@
 //! L2 announcer election: decides which load balancer IPs this node announces.
 //!
 //! Each address has a ranking of nodes. All nodes compute the same ranking once they have the same API state. The
-//! highest-ranked node announces the address, and the other ranked nodes are standbys. A standby polls the nodes ranked
-//! above it, and takes over the address when none of them confirms any longer that it announces the address. A failed
-//! node is thus replaced long before the cluster marks it as not ready.
+//! highest-ranked node announces the address, and the other ranked nodes are standbys. A standby periodically asks the
+//! nodes ranked above it whether they announce the address. When none of them confirms, the standby takes over the
+//! address. A failed node is thus replaced long before the cluster marks it as not ready.
 //!
 //! Two nodes can announce the same address after a partition heals, or if their API state is stale. In that case the
-//! lower-ranked node stops, and the higher-ranked node announces the address again so that the network sees its
-//! announcement last.
+//! lower-ranked node stops announcing. The higher-ranked node then repeats its announcement, so that the last
+//! announcement that the network sees comes from the higher-ranked node.
 //!
 //! **Inputs:** the addresses with this node's rank for each, received messages, and a monotonic time in milliseconds.
 //! **Output:** [`Effect`]s. This module does not know whether or how a node can announce an address.
@@ -19,15 +19,16 @@ use std::net::IpAddr;
 pub const RANKS: u8 = 3;
 /// Interval for polling the higher-ranked nodes and for calling [`Election::tick`].
 pub const POLL_INTERVAL_MS: u64 = 150;
-/// A standby takes over an address if no higher-ranked node has confirmed the address within this timeout. The timeout
-/// tolerates three lost replies. Even with one more poll interval added, failover takes well under a second.
+/// A standby takes over an address if no higher-ranked node has confirmed within this timeout that it announces the
+/// address. The timeout tolerates three lost replies. Even with one more poll interval added, failover to the first
+/// standby takes well under a second.
 const FAILOVER_TIMEOUT_MS: u64 = 600;
-/// Additional takeover delay per rank, so that only one standby takes over. The delay is two poll intervals, which is
-/// the maximum difference between the standbys' timers.
+/// Additional takeover delay per rank, so that the higher-ranked standby takes over first and the other standby does
+/// not take over. The standbys' timers can differ by up to two poll intervals, so the delay is two poll intervals.
 const RANK_DELAY_MS: u64 = 300;
 /// Takeover delay if no higher-ranked node has ever replied, for example because a firewall drops the queries or the
-/// node has not started. The cluster detects a failed node and changes the ranking within ten seconds, and this delay
-/// is longer than that.
+/// higher-ranked node has not started. If that node has really failed, the cluster detects the failure and changes the
+/// ranking within ten seconds. This delay is longer, so the new ranking takes effect first.
 const NO_REPLY_TIMEOUT_MS: u64 = 12_000;
 /// Takeover delay if a higher-ranked node replies but does not announce the address yet.
 const DECLINED_TIMEOUT_MS: u64 = 3_000;
@@ -37,7 +38,8 @@ const PROBE_DURATION_MS: u64 = 400;
 /// Delay before probing an address again after a conflict with another host.
 const CONFLICT_RETRY_MS: u64 = 10_000;
 /// Intervals between gratuitous announcements. The first intervals are short in case an announcement is lost. The last
-/// interval repeats indefinitely, and is shorter than the five minutes after which switches expire a MAC address.
+/// interval repeats indefinitely. It is shorter than five minutes, the time after which network switches forget a MAC
+/// address.
 const ANNOUNCE_INTERVALS_MS: [u64; 5] = [POLL_INTERVAL_MS, 1_000, 2_000, 4_000, 60_000];
 /// Minimum interval between attempts to defend an address against another host, and between reports of the conflict.
 /// This is `DEFEND_INTERVAL` in RFC 5227.
@@ -60,7 +62,8 @@ pub enum Effect {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// A higher-ranked node announces the address, or this node is waiting for one to start announcing it.
+    /// This node does not announce the address. Either a higher-ranked node announces it, or this node is waiting for a
+    /// higher-ranked node to start announcing it.
     Waiting {
         confirmed_ms: Option<u64>,
         since_ms: u64,
@@ -171,8 +174,9 @@ impl Election {
             return None;
         }
         let confirmed = self.addresses.get(&address).is_some_and(|entry| {
-            // Announcements are too infrequent to serve as heartbeats. If a higher-ranked node has confirmed the
-            // address in a poll reply, keep relying on the replies.
+            // Gratuitous announcements are too infrequent to serve as heartbeats. If a higher-ranked node has already
+            // confirmed the address in a poll reply, ignore the announcement and keep relying on poll replies to detect
+            // that node's failure.
             matches!(
                 entry.state,
                 State::Waiting {
@@ -206,8 +210,8 @@ impl Election {
                 entry.state = State::Conflict { until_ms };
                 vec![Effect::Conflict(address)]
             }
-            // A standby's probe is answered by cluster nodes as well as by foreign hosts, so the reply may come from a
-            // higher-ranked node.
+            // When a standby probes an address, both cluster nodes and hosts outside the cluster answer. This reply may
+            // therefore come from a higher-ranked node, so go back to waiting instead of reporting a conflict.
             State::Probing { .. } => {
                 entry.state = wait(now_ms, false);
                 Vec::new()
@@ -270,8 +274,8 @@ impl AddressState {
                 if self.rank > 0 && now_ms < since + timeout + rank_delay {
                     return;
                 }
-                // If a cluster node confirmed the address earlier, no host outside the cluster uses it. In that case,
-                // skip probing to fail over quickly.
+                // If another cluster node was announcing the address until now, no host outside the cluster uses the
+                // address. In that case, skip probing, so that failover is fast.
                 match confirmed_ms {
                     Some(_) => self.begin(address, now_ms, effects),
                     None => self.state = probe,

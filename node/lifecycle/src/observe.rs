@@ -93,8 +93,8 @@ impl PodRuntime {
                 if let Instance::Running { probes, .. } = &mut self.record(container).instance {
                     let track = probes::track_mut(probes, *kind);
                     track.in_flight = true;
-                    // Store the probe's start time in `next_at`. The period is added when the probe finishes, so the
-                    // next run is due one period after this run started.
+                    // While the probe is running, `next_at` holds its start time. When the probe finishes, the period
+                    // is added to `next_at`, so the next run is due one period after this run started.
                     track.next_at = Some(now);
                 }
             }
@@ -231,7 +231,8 @@ impl PodRuntime {
             Report::SandboxLost => {
                 if matches!(self.sandbox, SandboxState::Ready { .. }) {
                     self.sandbox = SandboxState::Absent;
-                    // Some devices may be missing after a reboot.
+                    // The sandbox may have been lost in a reboot, after which some of the pod's devices may be missing.
+                    // Mark the allocation as uncertain.
                     if self.devices == DeviceState::Given {
                         self.devices = DeviceState::Doubtful;
                     }

@@ -21,8 +21,8 @@ pub(crate) const RUN_ERROR: &str = "RunContainerError";
 pub(crate) const KILL: &str = "SIGKILL";
 /// Minimum grace period after a preStop hook, even if the hook used the pod's whole grace period, as in the kubelet.
 const MIN_GRACE_AFTER_HOOK_S: u64 = 2;
-/// Interval for resending `SIGKILL` to a container that still exists. Only processes blocked in the kernel take this
-/// long.
+/// Interval for resending `SIGKILL` to a container that still exists. Only a process that is blocked in the kernel
+/// survives `SIGKILL` for this long.
 const KILL_RETRY_INTERVAL_S: i64 = 10;
 
 /// The actions and the status computed for a pod.

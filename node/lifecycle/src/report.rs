@@ -186,8 +186,8 @@ pub enum Report {
     },
     /// The allocated resources were applied, fully or in part.
     Resized(Box<Resized>),
-    /// A missing dependency that caused a container start or a volume setup to fail may be available now, for example
-    /// because a ConfigMap was created.
+    /// A container start or a volume setup failed earlier because a dependency was missing, and the dependency may be
+    /// available now. For example, a missing ConfigMap was created.
     TryAgain,
     /// The node evicts the pod immediately, for node pressure or for exceeding a storage limit.
     Evicted(Outcome),

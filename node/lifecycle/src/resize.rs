@@ -1,7 +1,8 @@
 //! In-place pod resize (KEP-1287): admission, ordering of pending requests, and the steps that apply a new allocation.
 //!
 //! The pod spec holds the requested resources, and [`PodRuntime::allocated`] holds the resources that the node
-//! admitted. While a container is running with its old resources, they are recorded in [`ContainerRuntime::still`].
+//! admitted. While a container is still running with its resources from before the resize, [`ContainerRuntime::still`]
+//! holds those old resources.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -181,8 +182,8 @@ pub fn admit_resize(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Resiz
     }
 }
 
-/// Sort key for pending resizes. Resizes that request no increase come first. The remaining order is by pod priority,
-/// then by QoS class, then by longest waiting time.
+/// Sort key for pending resizes. Resizes that do not increase any request come first. Ties are broken by pod priority,
+/// then by QoS class, and then by the longest waiting time.
 pub type ResizePriority = (bool, Reverse<i32>, bool, Timestamp);
 
 /// Returns the sort key of a pod's resize. `allocated` is the pod with its allocated resources.

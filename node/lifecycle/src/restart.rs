@@ -42,7 +42,8 @@ impl PodRuntime {
             return;
         }
         self.restarting = Some(format!("container {name} exited with code {exit_code}"));
-        // Only the container that exited is subject to its backoff. The others restart immediately.
+        // Only the container whose exit triggered the restart waits for its restart backoff. The other containers
+        // restart immediately.
         for found in &containers {
             if found.class != ContainerClass::Ephemeral
                 && found.container.name != name

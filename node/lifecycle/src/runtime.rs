@@ -197,7 +197,8 @@ pub enum Instance {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerRuntime {
-    /// The number of attempts so far. The restart count is one less.
+    /// The number of attempts to run the container so far, including attempts that ended with `StartError`. The restart
+    /// count is this number minus one.
     pub attempts: u32,
     /// The image for the next start.
     pub image: ImageState,
@@ -310,8 +311,8 @@ pub struct PodRuntime {
     /// The pod's address in the secondary IP family, if any.
     #[serde(rename = "ipv6")]
     pub second_ip: Option<String>,
-    /// Init, app and ephemeral containers by name. The values are boxed to save memory, because a `BTreeMap` node
-    /// allocates space for eleven values and most pods have one container.
+    /// Init, app and ephemeral containers by name. The values are boxed to save memory: a `BTreeMap` always allocates
+    /// space for eleven values at a time, but most pods have only one container.
     pub containers: BTreeMap<String, Box<ContainerRuntime>>,
     /// The cause of a `RestartAllContainers` restart. Set while all containers are being stopped for that restart.
     pub restarting: Option<String>,

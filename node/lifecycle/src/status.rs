@@ -24,7 +24,8 @@ pub(crate) fn api_time(at: Timestamp) -> Time {
     Time(truncated.unwrap_or(at))
 }
 
-/// Returns the container's `started` status. When a sidecar has started, the next init container may start.
+/// Returns the value of the `started` field in the container's status. For a sidecar, `true` also means that the next
+/// init container may start.
 pub(crate) fn has_started(found: &SpecContainer, record: &ContainerRuntime) -> bool {
     match &record.instance {
         Instance::Running {
@@ -256,8 +257,8 @@ pub(crate) fn status(
     };
     let mut phase = phase::phase(pod, containers, runtime);
     let has_ended = matches!(phase, "Succeeded" | "Failed");
-    // A terminal phase makes the pod's ResourceClaims available to other pods, so do not report that phase until the
-    // DRA drivers have unprepared the claims.
+    // Reporting a terminal phase (`Succeeded` or `Failed`) makes the pod's ResourceClaims available to other pods. Do
+    // not report a terminal phase until the DRA drivers have unprepared the claims.
     if has_ended && spec::has_claims(pod) && runtime.volumes != VolumeState::Absent {
         phase = match pod.status.as_ref().and_then(|it| it.phase.as_deref()) {
             Some("Succeeded" | "Failed") => phase,

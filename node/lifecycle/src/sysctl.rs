@@ -38,8 +38,8 @@ fn namespace(name: &str) -> Option<Namespace> {
     }
 }
 
-/// Converts a sysctl name to dotted form. The input may use dots or slashes as separators, and its first separator
-/// determines which form it is in.
+/// Converts a sysctl name to the dot-separated form. The input may use dots or slashes as separators. The first dot or
+/// slash in the name determines which of the two characters is the separator.
 fn normalized(name: &str) -> String {
     let swap = |character| match character {
         '.' => '/',
@@ -133,8 +133,8 @@ mod tests {
             admission("kernel.msgmax", false, &[]).unwrap_err(),
             "Pod was rejected: forbidden sysctl: \"kernel.msgmax\" not allowlisted"
         );
-        // Host-wide and malformed names are rejected regardless of the allowlist, even in pods stored before validation
-        // existed.
+        // Host-wide and malformed sysctl names are rejected regardless of the allowlist. The node must check this
+        // itself, because a pod may have been stored before the API server validated sysctl names.
         for name in [
             "vm.swappiness",
             "kernel.panic",

@@ -24,8 +24,8 @@ const DELETE_RETRY_INTERVAL_S: i64 = 1;
 /// the grace period, if needed.
 pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut PlanBuilder) -> bool {
     if runtime.gone {
-        // A force deletion should free the pod's name quickly, but a pod that was already terminating keeps its grace
-        // period.
+        // The Pod object was force-deleted. Use a short grace period, so that the pod's name becomes free quickly. A
+        // pod that was already terminating keeps its existing grace period.
         let grace = if runtime.termination.is_some() {
             return true;
         } else if pod.metadata.deletion_timestamp.is_some() {
@@ -60,7 +60,8 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
             reason: text(status.and_then(|s| s.reason.as_ref())),
             message: text(status.and_then(|s| s.message.as_ref())),
         };
-        // The agent itself sets a terminal phase when a pod finishes. Such a pod needs no termination.
+        // The terminal phase may also have been set by the agent itself, because the pod's containers finished. In that
+        // case, the pod does not need to be terminated.
         if !crate::phase::finished(pod, &spec::containers(pod), runtime) {
             begin(runtime, spec::grace_s(pod), Some(outcome), builder);
             return true;
@@ -124,7 +125,7 @@ pub(crate) fn plan(
     builder: &mut PlanBuilder,
 ) {
     let Some(termination) = &runtime.termination else {
-        return; // Termination was started in this plan and is not recorded yet. The next plan continues it.
+        return; // The `Terminate` action was added in this plan, so the runtime state does not record the termination yet. The next plan continues the termination.
     };
     stop_all(
         containers,

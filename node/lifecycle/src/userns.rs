@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 /// Number of IDs per pod. Each range starts at a multiple of this number, so ranges never overlap.
 pub const PER_POD: u32 = 65_536;
-/// The user whose subordinate IDs are used for pods. The kubelet uses the same user name, so one line in `/etc/subuid`
-/// works for both the kubelet and this agent.
+/// The user whose subordinate IDs are used for pods. The Kubernetes kubelet uses the same user name, so the same entry
+/// in `/etc/subuid` works for both the kubelet and this agent.
 const OWNER: &str = "kubelet";
 
 /// The host IDs that are available for pods, in ranges of [`PER_POD`].
@@ -20,9 +20,9 @@ pub struct IdRanges {
 pub enum RangeError {
     #[error("{file}: {reason}")]
     InvalidFile { file: &'static str, reason: String },
-    #[error("{OWNER} has different ranges in /etc/subuid and /etc/subgid")]
+    #[error("user {OWNER} has different ID ranges in /etc/subuid and /etc/subgid")]
     Mismatch,
-    #[error("{OWNER} has a range in only one of /etc/subuid and /etc/subgid")]
+    #[error("user {OWNER} has an ID range in only one of /etc/subuid and /etc/subgid")]
     Incomplete,
     #[error(
         "the subordinate ID range of {OWNER} starts at {first}, which is not a positive multiple of {PER_POD}"
@@ -133,7 +133,7 @@ mod tests {
         let error_for =
             |users: &str, groups: &str| IdRanges::read(users, groups, 4).unwrap_err().to_string();
         assert!(error_for(line, "").contains("only one of"));
-        assert!(error_for(line, "kubelet:65536:262144").contains("different ranges"));
+        assert!(error_for(line, "kubelet:65536:262144").contains("different ID ranges"));
         for (both, expected) in [
             ("kubelet:100000:262144", "multiple"),
             ("kubelet:0:262144", "multiple"),

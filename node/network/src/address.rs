@@ -10,8 +10,8 @@ use crate::{Address, Cidr};
 const RESERVED_FRONT: u32 = 2;
 /// Addresses reserved at the end of the CIDR: the broadcast address.
 const RESERVED_BACK: u32 = 1;
-/// Maximum number of addresses that are used from an IPv6 CIDR. The limit exceeds the pod count of any node and keeps
-/// the addresses short when written out.
+/// Maximum number of addresses that are used from an IPv6 CIDR. The limit exceeds the pod count of any node. Using only
+/// the start of the CIDR also keeps the text form of pod IPs short.
 const MAX_POOL_SIZE: u32 = 1 << 16;
 
 /// Allocates a node's pod IPs. The pool has no persistent state: the agent rebuilds it from the existing pods at
@@ -43,8 +43,8 @@ impl AddressPool {
 }
 
 impl<A: Address> AddressPool<A> {
-    /// Creates a pool for `range` with the `existing` (address, pod UID) pairs already allocated. Addresses outside the
-    /// CIDR are tracked but never allocated again.
+    /// Creates a pool for `range` in which the `existing` pairs of address and pod UID are already allocated. An
+    /// existing address outside `range` is tracked, but is not allocated again after it is released.
     pub fn new(
         range: Cidr<A>,
         existing: impl IntoIterator<Item = (A, String)>,
@@ -55,8 +55,8 @@ impl<A: Address> AddressPool<A> {
             return Err(PoolError::TooSmall { range });
         }
         let used: BTreeMap<A, String> = existing.into_iter().collect();
-        // Resume after the highest address in use. Released addresses are not recorded, so this is the best available
-        // approximation of round-robin order.
+        // Continue allocating after the highest address in use. The last allocated address is not persisted, so this is
+        // the best available approximation of round-robin order.
         let highest = used.keys().rev().find(|address| range.contains(**address));
         let offset = highest.map(|address| address.number() - range.network().number());
         let next = offset.map_or(0, |offset| offset.min(MAX_POOL_SIZE.into()) as u32 + 1);

@@ -34,8 +34,9 @@ pub struct Packet {
 }
 
 impl Packet {
-    /// Returns gratuitous ARP packets that announce `address` at `hardware`. There is one request and one reply,
-    /// because some hosts accept only one kind. The request carries this node's `rank`.
+    /// Returns the gratuitous ARP packets that announce `address` at the MAC address `hardware`: one ARP request and
+    /// one ARP reply. Both are sent because some hosts accept only requests and others only replies. The request
+    /// carries this node's `rank`.
     pub fn announcements(address: Ipv4Addr, hardware: MacAddress, rank: u8) -> [Packet; 2] {
         let reply = Packet {
             operation: Operation::Reply,

@@ -1,8 +1,8 @@
 //! Coexistence with the host firewall.
 //!
-//! Docker, ufw and firewalld drop forwarded traffic by default, and a packet accepted by one nftables table can still
-//! be dropped by another. Like kube-proxy, this module therefore adds rules that accept pod traffic to the tables of
-//! those firewalls.
+//! Docker, ufw and firewalld drop forwarded traffic by default. Accepting pod traffic in Trireme's own nftables table
+//! is not enough, because a packet that one table accepts can still be dropped by another table. Like kube-proxy, this
+//! module therefore inserts accept rules for pod traffic into the tables of those firewalls.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::Command;
@@ -106,8 +106,8 @@ fn list(selector: &[&str]) -> Result<String, NetworkError> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Parses the output of `nft list chains` and returns the third-party chains that have a drop policy. Also returns
-/// firewalld's chains, which block traffic with a final reject rule instead of a policy.
+/// Parses the output of `nft list chains` and returns the chains of other software that have a drop policy. Also
+/// returns firewalld's chains, which block traffic with a final reject rule instead of a drop policy.
 fn dropping_chains(family: &'static str, text: &str) -> Vec<Chain> {
     let (mut found, mut table, mut chain) = (Vec::new(), "", "");
     for line in text.lines() {

@@ -119,10 +119,12 @@ impl Address for Ipv4Addr {
     }
 }
 
-/// Text substitutions that translate nft rules from IPv4 to IPv6. They cover keywords, and addresses that have the same
-/// role in both families: loopback, link-local plus cluster DNS, the proxy's pass-through source, and the pod gateway.
-/// The patterns for single addresses start with a space, so that they do not match inside an IPv4-mapped address from
-/// an API object, such as `::ffff:127.0.0.1`.
+/// Text substitutions that translate nft rules from IPv4 to IPv6. They replace nft keywords, and the IPv4 addresses
+/// that have an IPv6 counterpart with the same role: the loopback address, the link-local range and the cluster DNS
+/// address, the proxy's pass-through source address, and the pod gateway.
+///
+/// Each pattern for a single address starts with a space. The space prevents a match inside an IPv4-mapped address,
+/// such as `::ffff:127.0.0.1`, that came from an API object.
 const IPV6_SUBSTITUTIONS: [(&str, &str); 11] = [
     ("table ip ", "table ip6 "),
     ("element ip ", "element ip6 "),

@@ -143,8 +143,8 @@ pub fn spawn_in_netns(command: &mut Command, path: &Path) -> Result<Child, Netwo
     command.spawn().map_err(failed(path, "start a process"))
 }
 
-/// Configures `command` to enter the namespace between fork and exec. The namespace file is opened immediately, so the
-/// command is not affected if another namespace is later mounted at `path`.
+/// Configures `command` to enter the namespace between fork and exec. This function opens the namespace file
+/// immediately, so the command enters the same namespace even if a different one is later mounted at `path`.
 pub fn enter_before_exec(command: &mut Command, path: &Path) -> Result<(), NetworkError> {
     let namespace = open(path)?;
     // SAFETY: the closure only calls `setns`, which is async-signal-safe and can run between fork and exec.

@@ -93,8 +93,8 @@ impl Netfilter {
         Ok(Netfilter { socket })
     }
 
-    /// Sends all messages at once and waits for the ACK of sequence number `last`, which must have `NLM_F_ACK` set.
-    /// Returns the first error.
+    /// Sends all messages at once and waits for the ACK of the message with sequence number `last`. That message must
+    /// have `NLM_F_ACK` set. Returns the first error that the kernel reports.
     pub fn transact(&mut self, messages: &Messages, last: u32) -> io::Result<()> {
         if messages.bytes.len() > 128 * 1024 {
             nix::sys::socket::setsockopt(

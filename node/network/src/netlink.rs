@@ -370,7 +370,8 @@ impl Netlink {
             IpAddr::V6(_) => {
                 let flags = AddressAttribute::Flags(AddressFlags::Nodad);
                 message.attributes.push(flags);
-                // IPv6 has no host scope. Mark the address as deprecated instead, so that it is not chosen as a source.
+                // IPv6 has no host scope. Mark the address as deprecated instead, so that the kernel does not choose it
+                // as the source address of outgoing packets.
                 if scope == AddressScope::Host {
                     let mut lifetimes = CacheInfo::default();
                     lifetimes.ifa_valid = u32::MAX;

@@ -33,8 +33,8 @@ const NODE_MAC: [u8; 6] = [0xee; 6];
 /// Prefix of the node-side veth names, which is followed by twelve hex digits.
 pub(crate) const LINK_PREFIX: &str = "tp";
 
-/// Prefix of the interface alias that marks a pod network as complete. In the alias, the prefix is followed by the
-/// pod's UID and addresses.
+/// Prefix of the interface alias that is set on the node-side veth once a pod's network is completely set up. In the
+/// alias, the prefix is followed by the pod's UID and addresses.
 const ALIAS_PREFIX: &str = "trireme-pod";
 
 #[derive(Debug, Clone)]
@@ -233,8 +233,9 @@ impl PodNetwork {
                 node.delete_link(link.index)?;
             }
         }
-        // If the agent crashed before it set the alias, the loop above misses the veth pair. The pair is then destroyed
-        // together with the namespace, because no process is running in the namespace yet.
+        // If the agent crashed before it set the interface alias, the loop above does not find the pod's veth pair.
+        // Deleting the namespace then also destroys the pair, because setup never completed and so no process keeps the
+        // namespace alive.
         namespace::delete(&path)
     }
 
@@ -366,8 +367,9 @@ fn read_alias(link: &Link) -> Option<(&str, Addresses)> {
     Some((words.next()?, Addresses::read(words)?))
 }
 
-/// Returns a new interface name. The kernel keeps the name of a deleted veth reserved for about 30 ms, so a name
-/// derived from the pod UID would conflict when the pod's network is recreated.
+/// Returns a new, unique interface name. The name is not derived from the pod UID, because the kernel keeps the name of
+/// a deleted veth reserved for about 30 ms. Recreating a pod's network within that time would fail with a name
+/// conflict.
 fn new_link_name() -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -381,8 +383,8 @@ fn new_link_name() -> String {
 /// Returns the MTU of the interface that has the default route.
 pub(crate) fn uplink_mtu() -> Result<Option<u32>, NetworkError> {
     let mut netlink = Netlink::open()?;
-    // Find the default route by looking up addresses from the documentation ranges (RFC 5737 and RFC 3849), which are
-    // not expected on a local network.
+    // Find the default route by looking up the route to an address in the ranges reserved for documentation (RFC 5737
+    // and RFC 3849). No local network should use these ranges, so the lookup returns the default route.
     let link = match netlink.route_to(Ipv4Addr::new(198, 51, 100, 1))? {
         Some(route) => route.link,
         None => match netlink.route_to(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)) {

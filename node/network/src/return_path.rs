@@ -1,9 +1,10 @@
 //! Policy routing that sends a pod's replies to a remote node through the VXLAN tunnel.
 //!
-//! A node uses its own address as the source of NodePort, load balancer and host-to-ClusterIP connections, so that
-//! NetworkPolicy and applications see the same client address in every topology. The pod's reply is therefore addressed
-//! to that node. The main routing table would send the reply over the underlay network with the pod's address as the
-//! source, and a router that checks source addresses would drop the reply.
+//! When a node forwards or opens a NodePort, load balancer or host-to-ClusterIP connection, it uses its own address as
+//! the source. NetworkPolicy and applications therefore see the same client address in every network topology. If the
+//! destination pod is on another node, the pod's reply is addressed to the first node. The main routing table would
+//! send that reply over the underlay network with the pod's address as the source, and a router that checks source
+//! addresses would drop the reply.
 //!
 //! To avoid this, the nftables Service table sets [`MARK`] on the replies of connections that were addressed to a pod.
 //! A routing rule looks up marked packets in [`TABLE`], which routes each VXLAN peer's address into the tunnel. All
@@ -32,16 +33,16 @@ pub(crate) fn sync<A: Address>(
     if routes.is_empty() {
         return clear::<A>(netlink);
     }
-    // Add the routing rule before the routes. A kernel without policy routing rejects the rule, which stops the sync
-    // before that kernel would wrongly add the routes to the main table.
+    // Add the routing rule before the routes. A kernel without policy routing would wrongly put the routes into the
+    // main table. Such a kernel rejects the rule, so the sync stops before any route is added.
     //
-    // The rule also matches on the source address, because the outer VXLAN packet inherits the mark and must not enter
-    // the tunnel again.
+    // The rule matches on the source address as well as the mark. The outer VXLAN packet inherits the mark from the
+    // inner packet, and would otherwise be routed into the tunnel again.
     netlink.add_rule(pod_cidr, MARK, TABLE)?;
     if A::FAMILY == Ipv4Addr::FAMILY {
         // Packets that arrive from the tunnel are marked too. With `src_valid_mark`, the reverse-path filter uses the
-        // mark in its route lookup. It then finds the route back through the tunnel and accepts these packets even in
-        // strict mode.
+        // mark when it looks up the route back to the sender. The lookup then finds the route through the tunnel, so
+        // the filter accepts these packets even in strict mode.
         let setting = format!("net/ipv4/conf/{VXLAN_INTERFACE}/src_valid_mark");
         set_sysctl(&setting, "1")?;
     }

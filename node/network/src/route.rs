@@ -1,6 +1,6 @@
-//! Routes to the pod CIDRs of other nodes. A peer node on the same L2 segment is used directly as the gateway. VXLAN is
-//! used if there is a router between the nodes, or if the pods use an IP family in which their nodes have no address.
-//! The tunnel runs between the nodes' primary addresses.
+//! Routes to the pod CIDRs of other nodes. If a peer node is on the same L2 segment, the route to its pod CIDR uses the
+//! peer as the gateway. VXLAN is used instead if there is a router between the two nodes, or if the nodes have no
+//! address in the IP family of the pod CIDR. The tunnel runs between the nodes' primary addresses.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -103,8 +103,8 @@ impl NodeRoutes {
         }
     }
 
-    /// Enables IPv4 routes. `pod_cidr` is this node's pod CIDR. An IPv6-primary node uses the first address of that
-    /// CIDR as its IPv4 source.
+    /// Enables IPv4 routes. `pod_cidr` is this node's pod CIDR. If the node's primary address is IPv6, the node uses
+    /// the first address of `pod_cidr` as the source address of its IPv4 packets.
     pub fn with_ipv4(mut self, pod_cidr: Cidr, service_cidr: Cidr) -> NodeRoutes {
         let source = Ipv4Addr::from_ip(self.node_ip).or(AddressPool::node_address(pod_cidr));
         self.ipv4 = source.map(|source| FamilyConfig::new(pod_cidr, service_cidr, source));
@@ -163,8 +163,9 @@ impl NodeRoutes {
     ) -> Result<bool, NetworkError> {
         let loopback = netlink.link("lo")?;
         let mut desired: BTreeMap<Cidr<A>, (Route<A>, RouteDetail<A>)> = BTreeMap::new();
-        // Packets never take this route, because the nftables output rules DNAT them first. The route exists only so
-        // that the initial route lookup succeeds and selects the source address.
+        // Add a route for the Service CIDR. Packets never take this route, because the nftables output rules DNAT them
+        // first. The route exists only so that the kernel's initial route lookup, which happens before DNAT, succeeds
+        // and selects the source address.
         desired.insert(
             local.service_cidr,
             (
@@ -334,8 +335,8 @@ impl NodeRoutes {
             mtu,
         )?;
         let link = netlink.link(VXLAN_INTERFACE)?;
-        // This address is the source of the node's packets to remote pods, so that their replies also return through
-        // VXLAN.
+        // Assign the node's reserved address in its pod CIDR to the VXLAN interface. The node uses this address as the
+        // source of its packets to remote pods, so that the replies also return through VXLAN.
         if let Some(local) = self
             .ipv4
             .and_then(|local| AddressPool::node_address(local.pod_cidr))
@@ -353,8 +354,8 @@ fn vxlan_mac(node_ip: IpAddr) -> [u8; 6] {
             let [a, b, c, d] = address.octets();
             [0x02, 0x56, a, b, c, d]
         }
-        // An IPv6 address does not fit in a MAC address, so use 40 bits of its FNV-1a hash. Among clusters of 5,000
-        // nodes, about one in 100,000 has a hash collision.
+        // An IPv6 address does not fit in a MAC address, so use 40 bits of its FNV-1a hash. In a cluster of 5,000
+        // nodes, the probability that any two nodes get the same hash is about 1 in 100,000.
         IpAddr::V6(address) => {
             let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
             let hash = address

@@ -91,7 +91,8 @@ pub fn add_address<A: Address>(
     let link = netlink.link(name)?;
     if A::FAMILY != Ipv4Addr::FAMILY {
         set_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
-        // Disable duplicate address detection, because nothing is forwarded until the link-local address is ready.
+        // Disable IPv6 duplicate address detection. It delays the interface's link-local address, and no packets are
+        // forwarded until that address is ready.
         set_sysctl(&format!("net/ipv6/conf/{name}/accept_dad"), "0")?;
     }
     netlink.add_address(link.index, cidr, AddressScope::Universe)?;
@@ -136,7 +137,7 @@ pub fn delete_link(name: &str) -> Result<(), NetworkError> {
 }
 
 /// Gives `subnet` outbound connectivity by enabling IP forwarding and masquerading the subnet's packets in the nftables
-/// table `table`. Returns true if forwarding was already enabled. Pass this value to [`stop_sharing_uplink`].
+/// table `table`. Returns true if forwarding was already enabled. Pass the returned value to [`stop_sharing_uplink`].
 pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, NetworkError> {
     let was_on = std::fs::read_to_string(Path::new("/proc/sys").join(forwarding::<A>()))
         .is_ok_and(|value| value.trim() == "1");

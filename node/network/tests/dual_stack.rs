@@ -391,7 +391,7 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
         let expected = echo(endpoint);
         two.one.run(|| kernel.sync(&[expected])).unwrap()
     };
-    // The client keeps its source port, so its conntrack entry would never expire.
+    // The UDP client always sends from the same source port, so its conntrack entry would never expire on its own.
     let client = open_udp(&a, 0);
     let query = || {
         client.send_to(b"?", "[fd43::10]:80").unwrap();

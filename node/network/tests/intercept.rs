@@ -120,8 +120,9 @@ fn intercepts_all_but_proxy_and_probe_traffic() {
     assert_eq!(passed, "app 127.0.0.6");
     assert!(as_proxy(&path, || call_from("127.0.0.1", 8080, None, None)).starts_with("app "));
 
-    // The node's probes bypass the proxy. They are recognized by the gateway address, to which the node's Service table
-    // SNATs them, so the Service table must be installed first.
+    // The node's probes bypass the proxy. The node's Service table SNATs probe connections to the pod gateway address,
+    // and the interception rules recognize probes by that address. The test must therefore install the Service table
+    // first.
     let mut rules = ServiceRules::new(ServiceRulesConfig {
         node_ip: node.node_ip,
         pod_cidr: cidr("10.42.0.0/24"),

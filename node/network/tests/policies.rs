@@ -129,8 +129,8 @@ fn kernel_matches_reference_model() {
     for seed in 0..100 {
         let mut rng = Rng(seed);
         let mut policies = rng.policies();
-        // The steps after the first keep the same policy rules. They change only the selected pods and the peer pods,
-        // which are set elements.
+        // The iterations after the first keep the same policy rules. They change only the selected pods and the peer
+        // pods, which are stored as nftables set elements.
         for step in 0..3 {
             let report = node.run(|| kernel.sync(&policies)).unwrap();
             if step == 2 && !policies.chains[0].policies.is_empty() {

@@ -358,8 +358,8 @@ fn session_affinity_survives_scaling() {
         std::thread::yield_now();
     }
     let third = inside();
-    // A random choice among three endpoints may pick the previous endpoint again, but that is practically impossible
-    // forty times in a row.
+    // After the affinity entry expires, the random choice among three endpoints may pick the previous endpoint again.
+    // Try up to forty times, because forty identical choices in a row are practically impossible.
     let changed = (0..40).any(|_| {
         while has_affinity_entry() {
             std::thread::yield_now();
@@ -511,8 +511,8 @@ fn node_ports_serve_external_clients() {
     });
     let error = result.unwrap().unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
-    // Connections from the node and its pods have no load balancer that could try another node, so they are sent to the
-    // remote endpoint.
+    // Connections from the node and its pods do not pass through a load balancer that could try another node, so they
+    // are sent to the remote endpoint.
     for affinity in [Affinity::None, Affinity::ClientIp { timeout_s: 60 }] {
         web.affinity = affinity;
         two.first
@@ -578,7 +578,7 @@ fn udp_flows_follow_endpoint_changes() {
     echo.protocol = Protocol::Udp;
     echo.node_port = Some(30080);
     two.first.run(|| kernel.sync(&[echo.clone()])).unwrap();
-    // Each client keeps its source port, so its conntrack entry would never expire.
+    // Each UDP client always sends from the same source port, so its conntrack entry would never expire on its own.
     let query = |socket: &UdpSocket, to: &str, port: u16| {
         socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
         socket.send_to(b"?", (ip(to), port)).unwrap();

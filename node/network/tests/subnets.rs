@@ -89,9 +89,12 @@ fn service<A: Address>(cluster_ip: A, node_port: u16, endpoint: Endpoint<A>) -> 
     }
 }
 
-/// Returns Services of one IP family, each with an endpoint on node 1. The Service on port 80 is an ordinary Service
-/// with a load balancer. Port 81 has `externalTrafficPolicy: Local`, port 82 sends a large reply, and port 83 is served
-/// from the host network.
+/// Returns Services of one IP family, each with an endpoint on node 1:
+///
+/// - Port 80: an ordinary Service with a load balancer.
+/// - Port 81: a Service with `externalTrafficPolicy: Local`.
+/// - Port 82: a Service whose endpoint sends a large reply.
+/// - Port 83: a Service whose endpoint is on the host network.
 fn services<A: Address>(
     [cluster_ip, balancer, pod, host]: [A; 4],
     local: bool,
@@ -299,7 +302,7 @@ fn replies_to_any_source_address_of_a_node_use_the_tunnel() {
         server.send_to(b"!", from).unwrap();
         assert!(client.recv(&mut [0; 1]).is_ok(), "from {source}");
     }
-    // An external client whose route to the Service CIDR points to a node.
+    // Simulate an external client that reaches cluster IPs directly, by routing the Service CIDR to a node.
     shell(
         &subnets.lab.machine,
         "ip route add 10.43.0.0/16 via 10.98.0.2",

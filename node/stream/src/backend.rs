@@ -63,7 +63,7 @@ impl StreamOptions {
 #[error("{0}")]
 pub struct BackendError(pub String);
 
-/// An exec'd process or an attachment to a container. Dropping it tells the backend that the session has ended.
+/// An exec'd process or an attachment to a container. Dropping this value tells the backend that the session has ended.
 pub struct Process {
     /// The process's stdin. It is shut down when the client closes its stdin stream.
     pub stdin: Option<Writer>,

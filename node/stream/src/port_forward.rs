@@ -38,9 +38,10 @@ const PAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of incomplete stream pairs. Clients create their pairs one at a time.
 const MAX_UNPAIRED: usize = 64;
 const CHUNK_BYTES: usize = 32 * 1024;
-/// How long a stalled connection may block the other connections of its session before it is closed. A forwarded
-/// connection stalls when the pod stops reading from it. Kubernetes clients have no per-stream flow control, so the
-/// session can only wait for the stalled connection or drop it.
+/// How long a stalled connection may block the other connections of its session before the stalled connection is
+/// closed. A forwarded connection stalls when the pod stops reading from it. Kubernetes clients have no per-stream flow
+/// control, so the session cannot pause just that connection. It can only block all connections or close the stalled
+/// one.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Identifies the pod in error messages.
@@ -339,7 +340,8 @@ async fn copy_to_pod(
                 Ok(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(error),
-                // This connection blocks the session's reader only if the connection's input queue is full.
+                // The write to the pod timed out. Give up only if this connection is blocking others: its input queue
+                // is full, which stops the session from reading, and the session has other connections.
                 Err(_) if input.capacity() == 0 && open.len() > 1 => {
                     let cause = format!(
                         "the pod read no data for {} s, which blocked the session's other connections",

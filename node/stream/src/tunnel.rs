@@ -25,7 +25,7 @@ where
         return upgrade::error_response(
             StatusCode::BAD_REQUEST,
             "BadRequest",
-            "a tunnel needs `Upgrade: tcp`",
+            "a tunnel request must have the header `Upgrade: tcp`",
         );
     }
     if !sessions.has_capacity() {

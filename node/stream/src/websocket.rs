@@ -19,7 +19,8 @@ use crate::outgoing::Outgoing;
 use crate::status::StatusFormat;
 use crate::{ExecBackend, StreamOptions};
 
-/// Supported exec subprotocols. Their order is irrelevant, because the client's preference decides.
+/// The supported exec subprotocols. Their order here does not matter, because the server picks the first supported
+/// protocol in the client's list.
 pub(crate) const EXEC_PROTOCOLS: &[&str] = &[
     "v5.channel.k8s.io",
     "v4.channel.k8s.io",

@@ -222,8 +222,8 @@ impl Api {
         command
     }
 
-    /// Runs kubectl, and retries if the run hits a race condition in kubectl 1.32 and earlier. In that race, kubectl
-    /// reads data before it has created its streams, discards the data, and logs "Unknown stream id".
+    /// Runs kubectl, and retries if the run hits a race condition in kubectl 1.32 and earlier. When the race occurs,
+    /// kubectl receives data before it has created its streams. It then discards the data and logs "Unknown stream id".
     fn run(&self, client: &Client, arguments: &[&str], input: &[u8]) -> Output {
         loop {
             let output = self.run_once(client, arguments, input);

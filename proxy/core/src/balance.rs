@@ -45,8 +45,8 @@ pub struct LbContext<'a> {
     pub omit_canary: bool,
     /// Maximum number of times that host selection is repeated because it returned a host that should be avoided.
     pub max_reselections: u32,
-    /// If set to `n`, the priorities of previously attempted hosts are avoided, and the set of avoided priorities is
-    /// updated every `n` attempts (Envoy's `previous_priorities`).
+    /// If set to `n`, a retry avoids the priority levels of the hosts that were already attempted. The set of avoided
+    /// priority levels is updated every `n` attempts. This is Envoy's `previous_priorities` retry priority.
     pub avoid_priorities_every: Option<u32>,
 }
 
@@ -54,7 +54,8 @@ impl LbContext<'_> {
     /// Returns true if a retry host predicate rejects `host`.
     #[must_use]
     pub fn avoids(&self, host: &Arc<Host>) -> bool {
-        // Compare addresses, because a host that was removed and added again is still the same endpoint.
+        // Compare hosts by address instead of by pointer, because a host that was removed and added again is still the
+        // same endpoint.
         let is_same = |other: &Arc<Host>| other.address == host.address;
         let tried = self.avoid_tried
             && !crate::planted::is_enabled(crate::planted::Bug::RetrySameHost)

@@ -61,7 +61,8 @@ pub struct CircuitBreaker {
 }
 
 impl CircuitBreaker {
-    /// Creates a circuit breaker. `counts` may come from the circuit breaker that this one replaces.
+    /// Creates a circuit breaker. When a circuit breaker is replaced, pass the old circuit breaker's `counts` to keep
+    /// the current usage.
     #[must_use]
     pub fn new(thresholds: Thresholds, counts: Arc<Counts>) -> CircuitBreaker {
         CircuitBreaker { thresholds, counts }
@@ -112,8 +113,8 @@ impl CircuitBreaker {
         }
     }
 
-    /// Returns true if the circuit breaker is open, which means that the limit is reached. As in Envoy's gauges, a
-    /// circuit breaker with a limit of zero counts as open only while the resource is in use.
+    /// Returns true if the circuit breaker is open, which means that the resource's limit is reached. If the limit is
+    /// zero, the circuit breaker counts as open only while the current usage is above zero, as in Envoy's gauges.
     #[must_use]
     pub fn is_open(&self, priority: Priority, resource: Resource) -> bool {
         let current = self.current(priority, resource);

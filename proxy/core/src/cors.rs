@@ -36,8 +36,9 @@ pub(crate) enum Verdict {
     Preflight(Headers, Option<AllowedOrigin>),
 }
 
-/// Evaluates the CORS policies for a request. `policies` is ordered from most to least specific. `random_value` is the
-/// per-request random number that decides whether the request is in the fraction for which a policy is enforced.
+/// Evaluates the CORS policies for a request. `policies` is ordered from most to least specific. A policy may be
+/// enforced for only a fraction of requests, and `random_value`, the request's random number, decides whether this
+/// request is in that fraction.
 pub(crate) fn decide(
     policies: &[&Arc<CorsPolicy>],
     head: &RequestHead,

@@ -63,11 +63,11 @@ use crate::upstream::{ClusterState, Host, Lease};
 /// The processing stage of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Paused in the filter at this index.
+    /// The request is paused in the filter at this index of the filter chain.
     Filter(usize, Wait),
     /// An upstream attempt is waiting for its response.
     Waiting,
-    /// A retry is in backoff until this time.
+    /// The request waits until this time, when the retry backoff ends.
     Backoff(Nanos),
     /// The response is being forwarded to the client.
     Streaming,
@@ -110,8 +110,9 @@ struct Forwarding {
     retries: Option<RetryState>,
     attempts: u32,
     current: Option<ActiveAttempt>,
-    /// The host of the most recent attempt for which a host was selected. The field is cleared when such an attempt
-    /// starts, and set when the attempt gets an upstream stream or is reset for a reason other than overflow.
+    /// The host of the most recent attempt that had a host selected. The field is cleared when a new attempt starts
+    /// with a selected host. The field is set to that host when the attempt gets an upstream stream, or when the
+    /// attempt is reset for a reason other than a circuit breaker overflow.
     last_host: Option<Arc<Host>>,
     route_deadline: Option<Nanos>,
     set_cookies: Vec<HeaderValue>,
@@ -130,8 +131,8 @@ pub struct Exchange {
     /// Whether the request arrived with an `x-envoy-*` control header.
     has_control_headers: bool,
     upgrade: Option<Box<str>>,
-    /// A random number that is drawn once per request. It decides fractional route matches and the choice among
-    /// weighted clusters.
+    /// A random number that is generated once per request. It decides whether the request matches a route that applies
+    /// to only a fraction of requests, and which weighted cluster is selected.
     random_value: u64,
     started_at: Nanos,
     start_unix_nanos: u64,

@@ -1,4 +1,5 @@
-//! Fault injection: delays and aborts, which are sampled independently. A delay comes before an abort.
+//! Fault injection: delays and aborts. Whether a request is delayed and whether it is aborted are decided
+//! independently. If both faults apply, the delay comes first.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

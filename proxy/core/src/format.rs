@@ -26,7 +26,7 @@ enum Segment {
     },
 }
 
-/// A format string is not valid in Envoy's command operator syntax.
+/// The error for a format string that is not valid in Envoy's command operator syntax.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct FormatError(String);
@@ -70,8 +70,8 @@ impl Format {
         }
     }
 
-    /// Appends the formatted string to `out`. Missing values are written as `absent`, which is `-` in access logs and
-    /// empty in headers.
+    /// Appends the formatted string to `out`. The `absent` argument is written in place of each missing value. Callers
+    /// pass `-` for access logs and an empty string for headers.
     pub fn write(&self, info: &StreamInfo<'_>, absent: &str, out: &mut String) {
         for segment in &self.segments {
             match segment {
@@ -110,7 +110,7 @@ impl Format {
 /// Envoy's default access log format.
 pub const DEFAULT_ACCESS_LOG: &str = "[%START_TIME%] \"%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%\" %RESPONSE_CODE% %RESPONSE_FLAGS% %BYTES_RECEIVED% %BYTES_SENT% %DURATION% %RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% \"%REQ(X-FORWARDED-FOR)%\" \"%REQ(USER-AGENT)%\" \"%REQ(X-REQUEST-ID)%\" \"%REQ(:AUTHORITY)%\" \"%UPSTREAM_HOST%\"\n";
 
-/// Appends a value to a string, which cannot fail.
+/// Appends `value` to `out`. The result is ignored, because writing to a string cannot fail.
 fn put(out: &mut String, value: impl std::fmt::Display) {
     let _ = write!(out, "{value}");
 }

@@ -11,7 +11,7 @@ use crate::config::{HashPolicy, HashSource};
 use crate::head::RequestHead;
 use crate::route::MatchedRoute;
 
-/// Computes the hash of a request. Appends any cookies that it generates to `set_cookies`.
+/// Computes the hash of a request. If a hash policy generates a cookie, the cookie is appended to `set_cookies`.
 pub(crate) fn request_hash(
     policies: &[HashPolicy],
     head: &RequestHead,

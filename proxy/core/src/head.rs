@@ -24,8 +24,8 @@ pub struct RequestHead {
 }
 
 impl RequestHead {
-    /// Creates a plaintext GET request, for tests and route explanations. Returns `None` if `authority` or `path` is
-    /// invalid.
+    /// Creates a plaintext GET request, which is used in tests and to explain how a request would be routed. Returns
+    /// `None` if `authority` or `path` is invalid.
     #[must_use]
     pub fn get(authority: &str, path: &str) -> Option<RequestHead> {
         Some(RequestHead {

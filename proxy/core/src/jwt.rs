@@ -28,11 +28,11 @@ use crate::route::{first_parameter, matches_route};
 /// The dynamic metadata namespace in which claims are stored.
 pub const FILTER: &str = "envoy.filters.http.jwt_authn";
 
-/// Verifies the tokens of a request and modifies the request as their providers specify. Returns true if the route must
-/// be selected again.
+/// Verifies the tokens of a request, and modifies the request as specified by the JWT provider of each token. Returns
+/// true if the route must be selected again.
 ///
 /// # Errors
-/// The reason why the request is rejected.
+/// Returns the reason why the request is rejected.
 pub fn authenticate(
     rules: &JwtAuthentication,
     head: &mut RequestHead,
@@ -97,9 +97,9 @@ impl Verifier<'_> {
         }
     }
 
-    /// Evaluates a `requires_any` list. If the list contains other requirements besides `AllowMissing` and
-    /// `AllowMissingOrFailed`, then `AllowMissing` and `AllowMissingOrFailed` are not evaluated on their own. They only
-    /// determine which failures of the other requirements are tolerated.
+    /// Evaluates a `requires_any` list. The entries `AllowMissing` and `AllowMissingOrFailed` are evaluated on their
+    /// own only if the list contains no other requirements. Otherwise, these two entries only determine which failures
+    /// of the other requirements are tolerated.
     fn verify_any(&mut self, requirements: &[Requirement]) -> Result<(), JwtError> {
         let strict = requirements.iter().filter(|it| {
             !matches!(
@@ -226,7 +226,7 @@ fn extract_token(location: &TokenLocation, head: &RequestHead) -> Option<String>
             Some(rest.trim_start_matches(is_not_token_char).to_owned())
         }
         TokenLocation::Parameter(name) => {
-            // Compare percent-decoded names, because the application decodes them too.
+            // Compare the query parameter names after percent-decoding, because the application also decodes the names.
             let query = head.path.query()?;
             let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
             let raw_name = names.find(|it| percent_decode_str(it).eq(name.bytes()))?;

@@ -36,7 +36,8 @@ pub enum Outcome {
     ConnectedFinal,
     /// Connecting failed, or the stream was reset.
     ConnectFailed,
-    /// The request timed out. Contains the status of the timeout reply if it is not 504.
+    /// The request timed out. Contains the HTTP status that the proxy sent for the timeout, or `None` if that status
+    /// was 504.
     Timeout(Option<u16>),
 }
 

@@ -22,15 +22,15 @@ pub enum Bug {
     /// The panic mode check counts one healthy host too few. Property: unhealthy hosts receive no requests outside
     /// panic mode.
     PanicMiscount = 1 << 5,
-    /// A pool at the connection limit opens a connection for each pending request. Property: connections ≤ limit,
-    /// except for one per host.
+    /// A connection pool that has reached the connection limit still opens a connection for each pending request.
+    /// Property: the number of connections stays within the limit, except that each host may have one connection.
     HalfOpenStampede = 1 << 6,
-    /// One retry more than the budget is admitted. Property: retries ≤ budget.
+    /// The retry budget admits one retry too many. Property: the number of retries never exceeds the budget.
     BudgetOverflow = 1 << 7,
     /// Routes are updated before the clusters that they refer to. Property: configuration is never partially applied.
     NonAtomicSubsetSwitch = 1 << 8,
-    /// Any certificate issued in the mesh is accepted from an endpoint, regardless of the identity in it. Property:
-    /// requests reach only their intended workload.
+    /// The proxy accepts any certificate issued in the mesh from an upstream endpoint, regardless of the identity in
+    /// the certificate. Property: requests reach only their intended workload.
     AnyServerIdentity = 1 << 9,
     /// A workload certificate is not renewed until the stream that delivered the certificate has ended. Property: no
     /// certificate expires while the control plane servers are reachable.

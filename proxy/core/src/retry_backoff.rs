@@ -226,8 +226,8 @@ impl RetryState {
         ClusterStats::inc(&limits.stats.upstream_rq_retry);
         if let Some(requested) = requested {
             ClusterStats::inc(&limits.stats.upstream_rq_retry_backoff_ratelimited);
-            // Wait at least as long as the response specified, plus up to 50% jitter, so that retries do not arrive all
-            // at once.
+            // Wait at least as long as the response headers requested. Add up to 50% jitter, so that the retries of
+            // many requests do not reach the upstream at the same time.
             let min_ms = millis(requested);
             let jitter_ms = rng.next_u64() % (min_ms / 2).max(1);
             return Decision::After(Duration::from_millis(min_ms.saturating_add(jitter_ms)));

@@ -178,8 +178,8 @@ fn replace(rewrite: &RegexRewrite, text: &str) -> String {
     rewrite.pattern.replace_all(text, &rewrite.substitution)
 }
 
-/// Returns the location of a redirect. Like Envoy, it first applies the prefix or regular expression rewrite to the
-/// request's path.
+/// Returns the location of a redirect. Like Envoy, this function first applies the redirect's prefix rewrite or regular
+/// expression rewrite to the request's path.
 pub(crate) fn redirect(
     redirect: &Redirect,
     route: &Route,

@@ -1,7 +1,8 @@
 //! Route matching: selects the virtual host, route and weighted cluster for a request.
 //!
-//! The virtual host is selected by the authority, and then the first matching route is used. As with Envoy's stream ID,
-//! one random value per request decides `runtime_fraction` matches, weighted clusters and mirroring.
+//! The virtual host is selected by the request's authority, and then the first matching route is used. Each request has
+//! one random value, which decides `runtime_fraction` matches, the choice of weighted cluster and whether the request
+//! is mirrored. Envoy uses its stream ID in the same way.
 
 mod describe;
 mod domains;

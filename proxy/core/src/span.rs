@@ -38,8 +38,8 @@ struct IncomingContext {
     sampled: Option<bool>,
 }
 
-/// Starts a span and writes its IDs to the headers, so that later spans use it as their parent. Returns `None` if the
-/// trace is not sampled.
+/// Starts a span and writes its IDs to the request headers, so that the next hop uses this span as its parent span.
+/// Returns `None` if the trace is not sampled.
 pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) -> Option<SpanIds> {
     let incoming = w3c(headers).unwrap_or_else(|| b3(headers));
     if incoming.sampled == Some(false) {

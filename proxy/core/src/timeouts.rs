@@ -110,8 +110,8 @@ impl Timeouts {
         self.alt_response = headers.remove(&ALT_RESPONSE).is_some();
     }
 
-    /// Sets the headers that pass the remaining time to the upstream: `x-envoy-expected-rq-timeout-ms`, and also
-    /// `grpc-timeout` if the route configures a maximum for that header.
+    /// Sets the request headers that tell the upstream how much of the timeout remains. These are
+    /// `x-envoy-expected-rq-timeout-ms` and, if the route configures a maximum gRPC timeout, `grpc-timeout`.
     pub(crate) fn set_upstream_headers(
         &self,
         forward: &RouteForward,

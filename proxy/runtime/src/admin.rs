@@ -48,7 +48,7 @@ pub struct Control {
     pub shared: Arc<Shared>,
     /// Drain signal for all workers.
     pub drain: Drain,
-    /// Cancelled to terminate the process.
+    /// Cancelling this token terminates the process.
     pub quit: CancellationToken,
 }
 

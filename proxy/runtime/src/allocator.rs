@@ -2,8 +2,8 @@
 //! small size class.
 //!
 //! A request allocates and frees about thirty blocks. mimalloc hands out every block of a page before it reuses a freed
-//! block, so the blocks that it returns are rarely in the CPU cache. This allocator returns the most recently freed
-//! block first, and that block is usually still in the CPU cache.
+//! block, so the blocks from mimalloc are rarely in the CPU cache. In contrast, this allocator hands out the most
+//! recently freed block first, and that block is usually still in the CPU cache.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -21,7 +21,7 @@ const ALIGN: usize = 16;
 /// Bytes that a thread caches per size class. All classes together hold at most 512 KiB.
 const MAX_CACHED_BYTES: usize = 16 * 1024;
 
-/// The global allocator of the proxy and the servers.
+/// The global allocator of the proxy and of the control plane servers.
 pub struct Allocator;
 
 /// The free list of one size class. Each free block starts with the address of the next free block.
@@ -38,7 +38,8 @@ thread_local! {
     };
 }
 
-/// Maps a size, rounded up to units of [`ALIGN`], to the index of its free list and its block size.
+/// Maps an allocation size to the free list index and the block size of its size class. The table is indexed by the
+/// allocation size in units of [`ALIGN`], rounded up.
 static CLASSES: [(u16, u16); MAX_CLASS_BYTES / ALIGN + 1] = {
     let mut classes = [(0, ALIGN as u16); MAX_CLASS_BYTES / ALIGN + 1];
     let (mut units, mut stack, mut size, mut steps) = (1, 0, ALIGN, 0);
@@ -69,7 +70,8 @@ fn class_layout(layout: Layout) -> Layout {
     })
 }
 
-/// Allocates from mimalloc. Not inlined, so that the cached fast path needs no register spills.
+/// Allocates a block from mimalloc. This function is not inlined, so that the caller's fast path, which takes a block
+/// from the cache, needs no register spills.
 ///
 /// # Safety
 /// The requirements of [`GlobalAlloc::alloc`] apply.
@@ -95,7 +97,8 @@ impl FreeList {
     #[inline]
     fn pop(&self, size: usize) -> Option<*mut u8> {
         let block = Some(self.top.get()).filter(|top| !top.is_null())?;
-        // SAFETY: `push` wrote the next address at the start of the block, and the list owns the block exclusively.
+        // SAFETY: `push` wrote the address of the next free block at the start of this block, and the list owns this
+        // block exclusively.
         self.top.set(unsafe { block.cast::<*mut u8>().read() });
         self.bytes.set(self.bytes.get().wrapping_sub(size));
         Some(block)

@@ -250,7 +250,7 @@ async fn resend(
         else {
             return Err(Failure::Reset(
                 ResetReason::ProtocolError,
-                "the upstream changed its protocol".into(),
+                "cannot resend the request: the new upstream connection does not use HTTP/2".into(),
             ));
         };
         let extra = extra.as_ref().map(|(name, value)| (name, value));
@@ -266,6 +266,6 @@ async fn resend(
     }
     Err(Failure::Reset(
         ResetReason::RemoteRefusedStream,
-        "connections kept draining before the request was sent".into(),
+        "failed to send the request: every upstream connection that was tried was draining".into(),
     ))
 }

@@ -50,14 +50,15 @@ pub enum Body {
     Stream(h2::Incoming),
     /// A request body that is buffered for retries.
     Replay(Replay),
-    /// A proxied response, which is subject to its request's timeouts.
+    /// The body of a proxied response. The timeouts of the corresponding request still apply while the body is
+    /// streamed.
     Timed(Pin<Box<dyn Timed>>),
     /// Any other body implementation.
     Boxed(Pin<Box<dyn http_body::Body<Data = Bytes, Error = BodyError>>>),
 }
 
-/// A body with timeouts. The timeouts must also fire while the receiver is stalled, when nothing polls the body for
-/// frames.
+/// A body with timeouts. The timeouts must also fire while the receiver is stalled. During a stall, nothing polls the
+/// body for frames, so the timeouts have their own poll method.
 pub trait Timed: http_body::Body<Data = Bytes, Error = BodyError> {
     /// Returns `Ready` when a timeout has aborted the body.
     fn poll_expired(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()>;

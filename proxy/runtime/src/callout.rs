@@ -1,5 +1,5 @@
-//! The proxy's own calls to rate limit services, authorization services and trace collectors. Each call uses the
-//! service's cluster, including the cluster's circuit breakers and connection pool.
+//! The calls that the proxy makes on its own behalf to rate limit services, authorization services and trace
+//! collectors. Each call uses the service's cluster, including the cluster's circuit breakers and connection pool.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -76,8 +76,8 @@ const DEFAULT_DRAIN_DURATION: Duration = Duration::from_secs(5);
 const MIN_ROUTER_DRAIN_DURATION: Duration = Duration::from_secs(2);
 /// Interval at which the remaining connections are counted while draining.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which the system clock is read again, in case it was adjusted. A short delay is harmless, because JWT
-/// validation tolerates one minute of clock skew.
+/// Interval at which the system clock is read again, in case the clock was adjusted. Noticing an adjustment a little
+/// late is harmless, because JWT validation tolerates one minute of clock skew.
 const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(20);
 /// Stack size of a worker thread. Task state lives on the heap, so a small stack is enough.
 pub(crate) const WORKER_STACK_BYTES: usize = 1024 * 1024;
@@ -476,8 +476,8 @@ async fn serve(options: Options) -> anyhow::Result<()> {
             .collect();
         let state_file = match options.state_file.clone() {
             Some(file) => Some(file).filter(|file| file.as_os_str() != "none"),
-            // A proxy in a pod needs no state file that lists the known servers. It connects through the `kubernetes`
-            // Service, whose endpoints are always current.
+            // A proxy that runs in a pod does not need a state file with the addresses of the known control plane
+            // servers. Such a proxy connects through the `kubernetes` Service, whose endpoints are always current.
             None if variable("KUBERNETES_SERVICE_HOST").is_some() => None,
             None => Some(ServersFile::default_path("proxy", &servers)),
         };

@@ -37,8 +37,8 @@ pub fn is_tls(bytes: &[u8]) -> Detected {
 
 fn request_line(line: &[u8]) -> Detected {
     let line = line.strip_suffix(b"\r").unwrap_or(line);
-    // A request line has a method, a target and a version (RFC 9112 §3). Inline commands of other protocols (`GET key`)
-    // have no version.
+    // An HTTP request line has a method, a target and a version (RFC 9112 §3). The version distinguishes it from
+    // similar-looking text commands of other protocols, such as `GET key`.
     let versioned = line.ends_with(b" HTTP/1.1") || line.ends_with(b" HTTP/1.0");
     if versioned && line.len() > " HTTP/1.1".len() + 2 {
         Detected::Http1
@@ -72,7 +72,7 @@ pub fn http(bytes: &[u8]) -> Detected {
     }
     let end = bytes.iter().position(|byte| *byte == b'\n');
     // Apply the same checks to complete and incomplete lines, so that the result does not depend on how the bytes are
-    // segmented.
+    // split across reads.
     let line = &bytes[..end.unwrap_or(bytes.len())];
     let control = |byte: &u8| *byte < 0x20 && *byte != b'\r' && *byte != b'\t';
     if line.len() >= MAX_LINE_BYTES || line.iter().any(control) {

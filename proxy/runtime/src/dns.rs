@@ -77,7 +77,8 @@ async fn resolve_all(net: &Rc<dyn Net>, cluster: &Cluster, resolution: &mut Reso
                 }
                 resolution.addresses.insert(name, addresses);
             }
-            // The name does not exist. Drop its addresses, which may have been reassigned.
+            // The DNS name does not exist. Drop its previous addresses, because they may have been reassigned to other
+            // hosts.
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => {
                 resolution.addresses.insert(name, Vec::new());
                 resolution.failed = true;

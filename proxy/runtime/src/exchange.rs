@@ -1,6 +1,7 @@
-//! I/O driver for the core's `Exchange` state machine. It executes attempts, timers, local replies and mirrors, then
-//! records metrics and the access log entry. One task drives a request from its head to its last byte, and dropping the
-//! task counts as a downstream disconnect.
+//! The I/O driver for the `Exchange` state machine of the proxy core. The driver runs upstream attempts and timers, and
+//! sends local replies and mirrored requests. When the request ends, the driver records metrics and the access log
+//! entry. One task drives a request from its head to its last byte, and dropping the task counts as a downstream
+//! disconnect.
 
 use std::any::Any;
 use std::pin::Pin;
@@ -55,8 +56,8 @@ pub struct InFlight {
     exchange: Exchange,
     /// Time at which the current poll began. All events within one poll share this timestamp.
     now: Nanos,
-    /// True if `now` is still current because processing continues within the same poll. The clock then need not be
-    /// read again.
+    /// True if processing continues within the poll in which `now` was read. In that case, `now` is still current, and
+    /// the clock does not have to be read again.
     clock_is_fresh: bool,
     effects: Vec<Effect>,
     deadline: Deadline,
@@ -302,8 +303,8 @@ impl InFlight {
         match progress {
             Progress::Attached(permit) => {
                 self.on(Event::Attached(permit));
-                // The body may have overflowed the replay buffer while a filter had paused the request. No retry state
-                // existed at that time, so report the overflow again to disable retries.
+                // The body may have overflowed the replay buffer while a filter had paused the request. The exchange
+                // had no retry state at that time, so that overflow did not disable retries. Report the overflow again.
                 if self.request_body.overflowed && self.exchange.buffers_body() {
                     self.mirrors.clear();
                     self.on(Event::BodyTooLarge);
@@ -545,7 +546,7 @@ fn forward_response(mut in_flight: Box<InFlight>) -> Reply {
 }
 
 /// Handles a request. Processing starts before the future is returned, so the future does not have to store the
-/// arguments. Its size matters, because a connection may have many such futures.
+/// arguments. Keeping the future small matters, because a connection may have many such futures.
 pub fn handle(
     http: Rc<HttpConnection>,
     head: RequestHead,
@@ -651,8 +652,8 @@ impl TrackedBody {
         }
     }
 
-    /// Handles the timeouts whose next expiry the `deadline` function returns. Returns `Ready` when the exchange is
-    /// aborted.
+    /// Waits for the time that the `deadline` function returns, and handles the timeouts that expire at that time.
+    /// Returns `Ready` when the exchange is aborted.
     fn poll_aborted(
         &mut self,
         deadline: fn(&Exchange) -> Option<Nanos>,

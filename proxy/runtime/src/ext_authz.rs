@@ -47,7 +47,7 @@ static FRAMING: [HeaderName; 6] = [
     UPGRADE,
 ];
 
-/// The prefix of a request body that is sent to the authorization service.
+/// The first bytes of a request body, which are sent to the authorization service.
 pub struct BodyPrefix {
     pub bytes: Bytes,
     /// True if the body continues beyond `bytes`.
@@ -289,7 +289,8 @@ fn http_attributes(
 }
 
 fn from_grpc_response(response: CheckResponse) -> Result<Authorization, CallError> {
-    // An unset status counts as OK: OK is the protobuf default, and some services leave the status unset.
+    // A missing status counts as OK, because OK is the protobuf default value and some authorization services omit the
+    // status.
     let allowed = response.status.is_none_or(|it| it.code == 0);
     match (allowed, response.http_response) {
         (_, Some(HttpResponse::ErrorResponse(_))) => Err(CallError::Failed(

@@ -20,7 +20,8 @@ pub struct Connection<'a> {
     pub protocols: &'a [String],
 }
 
-/// Keeps the chains with the highest rank. Chains with no rank do not match.
+/// Keeps only the filter chains with the highest rank. A chain for which `rank` returns `None` does not match and is
+/// removed.
 fn narrow<R: Ord + Copy>(
     chains: Vec<&FilterChain>,
     rank: impl Fn(&FilterChain) -> Option<R>,

@@ -15,13 +15,13 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// Creates a signal that is not draining.
+    /// Creates a drain signal that has not been triggered.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Returns a child signal that also drains when `self` drains.
+    /// Returns a child signal. Draining `self` also drains the child.
     #[must_use]
     pub fn child(&self) -> Self {
         Self {

@@ -28,7 +28,7 @@ pub use message::{Limits, Request};
 pub use stream::{Incoming, Lost};
 
 /// Maximum number of concurrent streams that a client may open on one connection. For comparison, Envoy's edge proxy
-/// guide recommends 100, and a limit of 2^31−1 made Envoy vulnerable to the Rapid Reset attack.
+/// guide recommends a limit of 100. With a limit of 2^31−1, Envoy was vulnerable to the HTTP/2 Rapid Reset attack.
 pub const MAX_CONCURRENT_STREAMS: u32 = 1024;
 /// The default stream window, which is the most that the proxy buffers for a stream whose reader is stalled.
 pub const STREAM_WINDOW_BYTES: u32 = 256 * 1024;

@@ -134,8 +134,8 @@ impl HttpConnection {
     }
 
     /// Returns the destination service to report in Istio's metrics for a request that did not reach a service. The
-    /// result is the route's service if the route has one, and otherwise the request's authority. Gateways do not
-    /// report the authority, because their clients could send arbitrary authorities to inflate metric cardinality.
+    /// result is the route's service or, if the route has no service, the request's authority. Gateways do not report
+    /// the authority, because their clients could send arbitrary authorities to inflate metric cardinality.
     fn service(&self, exchange: &Exchange) -> Option<Arc<Service>> {
         let worker = &self.worker;
         let by_route = exchange

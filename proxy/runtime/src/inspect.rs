@@ -35,8 +35,8 @@ pub struct Inspectors {
     pub http: bool,
 }
 
-/// Returns the inspectors needed for a connection to `destination`. An inspector is needed if the listener enables it
-/// and a candidate filter chain matches on its result.
+/// Returns the inspectors needed for a connection to `destination`. An inspector is needed if the listener enables the
+/// inspector and the match criteria of a candidate filter chain depend on the inspector's result.
 #[must_use]
 pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspectors {
     let filters = &listener.listener_filters;

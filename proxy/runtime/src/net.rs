@@ -1,6 +1,7 @@
 //! The network abstraction: listening, connecting and name resolution. [`System`] is the real implementation. The
 //! simulator provides its own implementation, so code outside this module must not depend on real sockets. The one
-//! exception is the tunnel relay, which checks whether a stream is a kernel socket and only takes over such streams.
+//! exception is the tunnel relay (`tunnel::relay`), which accesses sockets directly. It first checks that a stream is a
+//! kernel socket, and leaves all other streams alone.
 
 use std::any::Any;
 use std::future::Future;

@@ -18,8 +18,8 @@ use crate::worker::Worker;
 /// dry-run policies.
 const EXT_AUTHZ_SHADOW_PREFIX: &str = "istio_ext_authz_";
 
-/// Authorizes a connection before any data is forwarded. If the connection is denied, returns the reason in the form of
-/// Envoy's connection termination details.
+/// Authorizes a connection before any data is forwarded. If the connection is denied, returns the reason, formatted
+/// like Envoy's `%CONNECTION_TERMINATION_DETAILS%`.
 pub async fn denial_reason(
     worker: &Rc<Worker>,
     chain: &FilterChain,

@@ -13,11 +13,11 @@ use tokio::time::Instant;
 
 /// Maximum interval between polls. A longer interval would save little additional CPU time.
 const MAX_POLL_INTERVAL: Duration = Duration::from_micros(400);
-/// The poll interval is the mean response time divided by this value. On average, a request is delayed by half an
-/// interval, and its response by another half.
+/// The poll interval is the mean response time divided by this value. On average, coalescing delays a request by half a
+/// poll interval, and delays the response by another half interval.
 const LATENCY_DIVISOR: u32 = 2;
-/// Coalescing is used only if at least this many requests arrive per poll interval on average. With fewer requests it
-/// saves nothing, because sleeping on a timer costs as much CPU time as two wake-ups by I/O.
+/// Coalescing is used only if at least this many requests arrive per poll interval on average. With fewer requests,
+/// coalescing saves nothing, because one sleep on a timer costs as much CPU time as being woken twice by I/O events.
 const MIN_REQUESTS_PER_POLL: u32 = 2;
 /// Request rate below which a worker has spare CPU and does not coalesce.
 const MIN_REQUESTS_PER_SECOND: u32 = 10_000;
@@ -32,8 +32,9 @@ const TIMER_SLACK_NANOS: libc::c_ulong = 1000;
 struct Coalescer {
     window_start: Option<Instant>,
     responses: u32,
-    /// The sum of the response times. Each response time is capped at the value that yields [`MAX_POLL_INTERVAL`].
-    /// Without the cap, one slow response would lengthen the poll interval and delay many fast responses.
+    /// The sum of the response times. The poll interval is derived from the mean response time, so each response time
+    /// is capped at the value that would yield [`MAX_POLL_INTERVAL`]. Without the cap, one slow response would lengthen
+    /// the poll interval and delay many fast responses.
     total_latency: Duration,
     poll_interval: Duration,
     last_poll: Option<Instant>,
@@ -108,8 +109,9 @@ mod tests {
 
     const MICRO: Duration = Duration::from_micros(1);
 
-    /// Returns the delay of a worker that has been busy for `worked_micros` since its last poll. `responses` describes
-    /// the preceding window, as pairs of a response count and a response time in microseconds.
+    /// Returns how long a worker sleeps before its next poll, if the worker has been busy for `worked_micros` since its
+    /// last poll. `responses` describes the load in the preceding measurement window, as pairs of a response count and
+    /// a response time in microseconds.
     fn pause(responses: &[(u32, u32)], worked_micros: u32) -> Option<u128> {
         let (mut coalescer, begin) = (Coalescer::default(), Instant::now());
         assert_eq!(coalescer.pause(begin), None);
@@ -130,8 +132,8 @@ mod tests {
     #[test]
     fn no_delay_for_low_rate_fast_responses_or_busy_worker() {
         assert_eq!(pause(&[(90, 50_000)], 0), None);
-        // A single client that sends each request after the previous response, with and without a few long-polling
-        // requests.
+        // A single client that sends each request only after it has received the previous response. The second case
+        // adds a few long-polling requests.
         assert_eq!(pause(&[(200, 50)], 0), None);
         assert_eq!(pause(&[(200, 50), (5, 30_000_000)], 0), None);
         assert_eq!(pause(&[(300, 50_000)], 390), None);

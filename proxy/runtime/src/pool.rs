@@ -198,7 +198,7 @@ struct Usage {
     closed: Cell<bool>,
     /// True if a request found no free stream on this connection and may be waiting for a stream to end.
     saturated: Cell<bool>,
-    /// True if a stream has ended since the connection was saturated.
+    /// True if a stream has ended since `saturated` was set.
     freed: Cell<bool>,
     /// Wakes the task that drives the connection.
     task: OnceCell<Waker>,
@@ -506,7 +506,8 @@ impl HostPool {
         }
     }
 
-    /// Gives a connection to the oldest pending request, or adds it to the idle list.
+    /// Gives a connection to the oldest pending request. If no request is pending, adds the connection to the idle
+    /// list.
     fn put_back(&self, mut connection: Box<h1::client::Connection>) {
         if self
             .max_requests
@@ -669,8 +670,8 @@ async fn connect(pool: Rc<HostPool>, mut guard: ConnectionGuard) {
         usage: usage.clone(),
     });
     pool.offer_streams(Stalled::Avoid);
-    // Open more connections for the requests that are still pending. They must not wait for a stream on this
-    // connection, because its streams may stall.
+    // Open more connections for the requests that are still pending. These requests must not wait for a free stream on
+    // this connection, because the streams in use may stall.
     pool.connect_for_pending();
     let weak = Rc::downgrade(&pool);
     let idle_timeout = pool.idle_timeout;

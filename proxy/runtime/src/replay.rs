@@ -84,10 +84,11 @@ impl Recorder {
         }
     }
 
-    /// Returns the body's progress, and wakes the task when the body completes or overflows.
+    /// Returns the body's progress, and arranges for the task to be woken when the body completes or overflows.
     ///
-    /// While no attempt is reading the body, this method reads the body into the buffer. The route timeout starts only
-    /// when the request is complete, so it would otherwise never start for a request that is waiting for a connection.
+    /// While no attempt is reading the body, this method reads the body into the buffer. This is necessary because the
+    /// route timeout starts only when the request is complete. If nothing read the body, the timeout would never start
+    /// for a request that is waiting for a connection.
     #[must_use]
     pub fn progress(&self, context: &mut Context<'_>) -> BodyProgress {
         let unread = Rc::strong_count(&self.0) == 1;

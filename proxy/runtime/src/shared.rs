@@ -71,7 +71,8 @@ pub struct Shared {
     pub peer_header: Option<HeaderValue>,
     /// The workload's service cluster name, used in rate limit descriptors.
     pub service_cluster: String,
-    /// The workload's IP address, which identifies local clients to upstreams. Unset for a static proxy.
+    /// The workload's IP address. Upstreams see it in `x-forwarded-for` in place of the loopback address of a local
+    /// client. It is unset if the proxy runs with a static configuration.
     pub node_address: OnceLock<IpAddr>,
     /// Host name, for access logs.
     pub hostname: Option<String>,
@@ -158,7 +159,7 @@ impl Shared {
             .saturating_add(at.0)
     }
 
-    /// Resynchronizes with the wall clock, on which JWT expiry depends.
+    /// Resynchronizes the proxy's time with the wall clock. JWT expiry checks depend on the wall-clock time.
     pub fn set_clock(&self, unix_nanos: u64) {
         self.start_unix_nanos
             .store(unix_nanos.saturating_sub(self.now().0), Ordering::Relaxed);

@@ -523,8 +523,8 @@ pub fn client(
     };
     let is_mesh = tls.alpn.iter().any(|name| **name == *MESH_PROTOCOL);
     config.alpn_protocols = if tls.alpn.is_empty() || (is_mesh && !protocols.is_empty()) {
-        // List Istio's ALPN values first. They let the server's proxy select a filter chain for the inner protocol
-        // before the HTTP version is negotiated.
+        // List Istio's ALPN values first. They tell the server's proxy which HTTP version the TLS connection will
+        // carry, so that the proxy can select a filter chain before ALPN negotiation.
         let istio_alpn = protocols
             .iter()
             .filter(|_| is_mesh)

@@ -172,8 +172,9 @@ pub async fn join(
     }
 }
 
-/// Copies bytes until the tunnel ends. Returns `None` earlier if the tunnel is busy enough to hand its sockets to the
-/// relay, but not before `relay_after`. `moved` is the time at which data was last transferred.
+/// Copies bytes until the tunnel ends. If the tunnel becomes busy enough to hand its sockets to the relay, returns
+/// `None` instead. This early return does not happen before `relay_after`. `moved` is the time at which data was last
+/// transferred.
 async fn copy_bidirectional(
     [first, second]: &mut [Side; 2],
     idle_timeout: Option<Duration>,
@@ -191,8 +192,9 @@ async fn copy_bidirectional(
         idle_timeout.is_none_or(|timeout| timeout >= 2 * relay::CHECK_INTERVAL);
     let mut round_trips = 0;
     std::future::poll_fn(|context| {
-        // The relay only accepts sockets without unsent data. Check at the start of a poll rather than right after a
-        // message, because by then the write batch has sent the message.
+        // The relay only accepts sockets without unsent data. Right after a message has been written, the message may
+        // still be waiting in the write batch. The check is therefore made at the start of the next poll, when the
+        // batch has been sent.
         if round_trips >= BUSY_ROUND_TRIPS
             && (forward, backward) == (Flow::Open, Flow::Open)
             && relay::is_eligible(first)

@@ -40,8 +40,8 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// demand.
 const MAX_TLS_CONFIGS: usize = 1024;
 
-/// Minimum interval between two log messages on the same topic. It applies to messages that clients can trigger at
-/// will.
+/// Minimum interval between two log messages on the same topic. The limit applies to messages that clients can trigger
+/// as often as they like.
 const MIN_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A hash map with a deterministic hasher. Its keys come from the configuration.

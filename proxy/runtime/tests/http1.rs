@@ -236,7 +236,8 @@ fn rejects_ambiguous_requests() {
     run(async {
         let address = serve(Drain::new()).await;
         for (name, bytes, expected) in cases {
-            // No data that follows the rejected request may be served, because that data could be a smuggled request.
+            // The server must not process any data that follows the rejected request, because that data could be a
+            // smuggled request.
             let response = send_raw(address, format!("{bytes}{END}").as_bytes()).await;
             assert_eq!(statuses(&response), [expected], "{name}: {response}");
             assert!(response.contains("connection: close"), "{name}: {response}");

@@ -1,8 +1,9 @@
 //! Canonical protobuf encoding: sorts map entries by key.
 //!
-//! Protobuf maps are unordered, and the generated types store them in hash maps whose iteration order varies between
-//! values. xDS versions are digests of the encoded bytes, so the bytes must not depend on that order. Sorting operates
-//! on the wire format, guided by a table of the map fields in the messages that Trireme generates.
+//! Protobuf maps are unordered, and the generated types store them in hash maps, so two equal messages can list their
+//! entries in different orders. xDS versions are digests of the encoded bytes, so the bytes must not depend on that
+//! order. Sorting operates on the encoded bytes. A table lists which fields are maps in the messages that Trireme
+//! generates.
 
 /// The type of a protobuf field that is a map or can contain one.
 enum Field {

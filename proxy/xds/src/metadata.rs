@@ -11,8 +11,9 @@ use crate::pb::google::protobuf::{ListValue, Struct, Value};
 pub const ISTIO: &str = "istio";
 /// Istio metadata field that marks a cluster whose service is outside the mesh.
 pub const EXTERNAL: &str = "external";
-/// A Trireme-specific metadata field for clusters that use the downstream HTTP version upstream. The field restricts
-/// that behaviour to gRPC requests. Envoy and older Trireme proxies ignore the field.
+/// A Trireme-specific metadata field for clusters that connect upstream with the same HTTP version as the downstream
+/// connection. If the field is set, only gRPC requests keep the downstream version. Envoy and older Trireme proxies
+/// ignore the field.
 pub const GRPC_ONLY: &str = "grpc_alone";
 /// The `filter_metadata` key from which Envoy reads an endpoint's subset labels.
 pub const ENVOY_LB: &str = "envoy.lb";
@@ -229,9 +230,11 @@ pub fn workload(metadata: Option<&Metadata>) -> Option<Workload> {
     Workload::from_text(text(filter(metadata, ISTIO)?, "workload")?)
 }
 
-/// The label by which an Istio cluster's transport socket match selects mTLS for an endpoint.
+/// The endpoint label that enables mTLS. An Istio cluster has a transport socket match that selects mTLS for the
+/// endpoints with this label.
 pub const MTLS_LABEL: (&str, &str) = ("tlsMode", "istio");
-/// The field of an endpoint's transport socket match metadata that holds the identity the endpoint must present.
+/// The name of the field that holds the identity that an endpoint must present. The field is part of the endpoint's
+/// `envoy.transport_socket_match` metadata.
 pub const IDENTITY: &str = "identity";
 
 /// Marks an endpoint as accepting mTLS and records its expected identity.

@@ -191,8 +191,8 @@ pub fn set_certificate_request(node: &mut Node, request: &str) {
     fields.insert(CERTIFICATE_REQUEST.to_owned(), string(request));
 }
 
-/// Returns the node's CSR. Returns `None` if the node sent no CSR. Such a node, Envoy for example, expects the server
-/// to send a private key along with the certificate.
+/// Returns the node's CSR, or `None` if the node sent no CSR. A node that sends no CSR, such as Envoy, expects the
+/// server to send a private key along with the certificate.
 pub fn certificate_request(node: &Node) -> Option<&str> {
     text(node.metadata.as_ref()?, CERTIFICATE_REQUEST)
 }

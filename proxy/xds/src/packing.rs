@@ -8,7 +8,7 @@ use crate::pb::google::protobuf::Any;
 /// Error from unpacking an `Any`.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum UnpackError {
-    #[error("contains {found}, expected {expected}")]
+    #[error("the Any message has type {found}, expected {expected}")]
     Type { expected: String, found: String },
     #[error("failed to decode {expected}: {source}")]
     Bytes {

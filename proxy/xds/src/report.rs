@@ -18,11 +18,11 @@ pub const SERVICE: &str = "envoy.service.trireme.v1.Reports";
 pub const PATH: &str = "/envoy.service.trireme.v1.Reports/Stream";
 /// Interval between reports while there is data to report.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of flows, and of ejected hosts, per report. A workload typically talks to a few dozen peers per
-/// second.
+/// Maximum number of flows per report, and also the maximum number of ejected hosts per report. For comparison, a
+/// workload typically talks to a few dozen peers per second.
 pub const MAX_FLOWS: usize = 512;
-/// Maximum number of tapped requests per report, and also the maximum number of spans. The limit is more than a user
-/// can read in one report interval, but small enough for a server to process cheaply.
+/// Maximum number of tapped requests per report, and also the maximum number of spans per report. This is more requests
+/// than a user can read in one report interval, but few enough for a server to process cheaply.
 pub const MAX_CALLS: usize = 100;
 /// Maximum length of a string in a report. The limit is large enough for the longest possible DNS name.
 pub const MAX_TEXT_BYTES: usize = 256;
@@ -232,7 +232,7 @@ pub struct Call {
     #[prost(message, required, tag = "1")]
     #[serde(flatten)]
     pub way: FlowKey,
-    /// The reporting pod. The server fills this in.
+    /// The pod whose proxy reported the request. The control plane server fills in this field.
     #[prost(string, tag = "2")]
     pub pod: String,
     #[prost(uint64, tag = "3")]

@@ -736,7 +736,7 @@ fn resource_is_dispatched_by_type_url() {
     });
     assert_eq!(
         unknown.expect_err("should be rejected").to_string(),
-        "resources of type \"type.googleapis.com/x\" are not known"
+        "unknown resource type \"type.googleapis.com/x\""
     );
     let nameless = parse::cluster(&cluster::Cluster::default());
     assert_eq!(

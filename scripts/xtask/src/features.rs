@@ -13,7 +13,8 @@ const PRODUCT_SELECTION: &[&str] = &["-p", "trireme", "-p", "trireme-proxy", "-e
 /// Package selection of `make test`.
 const TEST_SELECTION: &[&str] = &["--workspace", "-e", "normal,dev"];
 
-/// Reports each crate that the product build compiles with a feature set that the test build does not use.
+/// Reports each crate that is compiled with one feature set in the product build, but not with the same feature set in
+/// the test build.
 ///
 /// Build dependencies are skipped, because the features that `cargo tree` shows for them differ from the features that
 /// Cargo actually enables.

@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 
 /// Schema of all served kinds: each type, followed by its indented fields with their numbers.
 const SCHEMA_FILE: &str = "lib/model/src/schema/types.txt";
-/// The list of exemptions. The file lists each reason, followed by the types and fields that the reason covers, which
-/// are indented. `*` means every field of a type.
+/// The file that lists the exemptions. Each entry is a line with a reason, followed by indented lines with the types
+/// and fields that are exempt for that reason. `*` means every field of a type.
 const EXEMPTIONS_FILE: &str = "scripts/xtask/unread.txt";
 /// The directories of the code that acts on API objects. `lib/model` is excluded because it mentions every field.
 const SOURCE_DIRECTORIES: &[&str] = &["server", "node", "lib/client", "cli", "proxy"];
@@ -106,7 +106,8 @@ fn source_words(root: &Path) -> Result<BTreeSet<String>> {
     Ok(words)
 }
 
-/// Converts a field name to snake case, as typed code spells it: `hostIPC` becomes `host_ipc`.
+/// Converts an API field name to the snake case name that Rust structs use for the field. For example, `hostIPC`
+/// becomes `host_ipc`.
 fn snake_case(field: &str) -> String {
     let mut name = String::new();
     let mut was_upper = true;

@@ -93,7 +93,8 @@ fn violations(sources: &Sources, layers: &[&str]) -> Vec<String> {
             ));
         }
     }
-    // Map each name that the crate root imports to the first segment of its path, which is a module or another crate.
+    // Map each name that the crate root imports to the first segment of the import path. That segment names either a
+    // module or another crate.
     let imports = root.references.iter().filter(|it| it.module.is_empty());
     let origins: BTreeMap<&str, &str> = imports
         .filter_map(|import| Some((import.name, *import.target.first()?)))
@@ -270,8 +271,9 @@ fn parse_tree<'t, 'a>(
 /// Returns the tokens after the item, field or statement at the start of `tokens`.
 fn skip_item<'t, 'a>(tokens: &'t [&'a str]) -> &'t [&'a str] {
     let mut depth = 0_usize;
-    // A comma outside brackets normally ends a field. In an item with generics, such a comma can also separate generic
-    // parameters, so it does not end the item.
+    // A comma outside brackets normally ends a field. However, angle brackets are not counted as brackets here, so in
+    // an item with generics such a comma can also separate generic parameters. A comma therefore does not end an item
+    // that has generics.
     let mut has_generics = false;
     for (index, token) in tokens.iter().enumerate() {
         match (*token, depth) {

@@ -129,8 +129,8 @@ const GENERIC_NAMES: &[&str] = &[
 ];
 
 fn main() -> Result<ExitCode> {
-    // Read the variable at run time, not at compile time. The target directory may be shared with another checkout, so
-    // this binary may have been compiled there.
+    // Read `CARGO_MANIFEST_DIR` at run time, not at compile time. The target directory may be shared with another
+    // checkout, so this binary may have been compiled from that other checkout.
     let manifest = std::env::var_os("CARGO_MANIFEST_DIR")
         .context("CARGO_MANIFEST_DIR is not set; run this with `cargo xtask`")?;
     let root = Path::new(&manifest)

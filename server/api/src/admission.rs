@@ -6,9 +6,9 @@
 //! - [`ExternalPlugin`]s may block on a remote call. Their decision is cached with the write ([`decision`]) and reused
 //!   by later attempts as long as the request makes the same change.
 //!
-//! An attempt is synchronous. If it reaches an external plugin that has no valid cached decision, the attempt stops.
-//! The write then awaits the plugin, without holding any state other than the object being written, and starts a new
-//! attempt from the latest stored state.
+//! An attempt runs synchronously, so it cannot wait for a remote call. If an attempt reaches an external plugin that
+//! has no valid cached decision, the attempt stops. The write then awaits the plugin, without holding any state other
+//! than the object being written, and starts a new attempt from the latest stored state.
 //!
 //! [`plugins`] lists the built-in plugins, in the same order as kube-apiserver.
 
@@ -86,8 +86,8 @@ pub enum DecisionScope {
     /// the same old and new values.
     ///
     /// Concurrent changes to other fields do not invalidate the decision, because those changes passed admission in
-    /// their own requests. As a result, two racing changes can both be admitted even if they are only valid separately
-    /// and invalid in combination.
+    /// their own requests. As a result, two concurrent changes that are each valid can both be admitted, even if the
+    /// plugin would reject their combination.
     Change,
     /// The decision is reused only while the whole object is unchanged. The plugin sees exactly the object that will be
     /// stored, and is called again after every write conflict.

@@ -38,8 +38,8 @@ use crate::request::pretty;
 use crate::request::respond::Body;
 use crate::storage::store::{Store, Stored, WatchCache, spawn_watch_cache};
 
-/// How long a write to an APIService waits until the change is in effect on this server. The wait is normally short,
-/// because the APIService cache lags behind the store by at most one watch event.
+/// Maximum time that a write to an APIService waits for the change to take effect on this server. The wait is normally
+/// short, because the APIService cache lags behind the store by at most one watch event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the aggregator's own requests to an extension API server, as in kube-apiserver.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -252,7 +252,7 @@ pub(crate) async fn proxy_request(
     };
     if !remote.is_available {
         return Err(unavailable(
-            "it is not available; check the conditions of the APIService",
+            "the backend is not available; check the conditions of the APIService",
         ));
     }
     let client = request.extensions().get::<OnUpgrade>().cloned();

@@ -14,8 +14,8 @@ pub enum ConfigError {
 /// Per-server limits on client connections and requests.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Maximum number of concurrent connections. Each uses a task and about 50 KB of TLS buffers, so 4,096 need about
-    /// 200 MB.
+    /// Maximum number of concurrent connections. Each connection uses a task and about 50 KB of TLS buffers, so 4,096
+    /// connections need about 200 MB.
     pub max_connections: usize,
     /// Maximum size of a request's headers over HTTP/1.1 and HTTP/2. Go's default is 1 MiB, but the largest header that
     /// API clients send is a bearer token of a few KB.
@@ -27,9 +27,10 @@ pub struct Limits {
     pub header_timeout: Duration,
     /// Timeout for requests other than watches and streams. The default matches kube-apiserver.
     pub request_timeout: Duration,
-    /// Total concurrency limit, shared by the priority levels of API Priority and Fairness (APF) and measured in seats,
-    /// APF's unit of concurrency. Watches count only during their initialization; streams and requests at exempt levels
-    /// do not count. The default is the sum of kube-apiserver's default in-flight request limits.
+    /// The total concurrency limit, which the priority levels of API Priority and Fairness (APF) share. The limit is
+    /// measured in seats, APF's unit of concurrency. Watches count only during their initialization. Streams do not
+    /// count, and neither do requests at exempt priority levels. The default is the sum of kube-apiserver's default
+    /// in-flight request limits.
     pub max_requests: usize,
     /// Maximum number of concurrent streams per HTTP/2 connection.
     pub max_concurrent_streams: u32,

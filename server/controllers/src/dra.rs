@@ -74,7 +74,7 @@ pub(crate) fn metadata_for(pod: &Pod, purpose: &str, variant: &str) -> ObjectMet
         name: Some(format!("{base}{suffix}")),
         generate_name: Some(base),
         namespace: pod.metadata.namespace.clone(),
-        // Adding the finalizer now saves the scheduler a write.
+        // Add the finalizer at creation, so that the scheduler does not need a separate write to add it.
         finalizers: Some(vec![FINALIZER.to_owned()]),
         owner_references: Some(vec![OwnerReference {
             api_version: "v1".to_owned(),

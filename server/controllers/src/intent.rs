@@ -32,8 +32,8 @@ impl Plan {
 
     /// Requests another reconciliation after a delay. The earliest request wins.
     pub(crate) fn requeue(&mut self, after: SignedDuration) {
-        // With a delay of zero, the caller would reconcile in a busy loop. The caller's timer has a resolution of one
-        // millisecond anyway.
+        // Use a delay of at least one millisecond, because a zero delay would make the caller reconcile in a busy loop.
+        // No precision is lost, because the caller's timer has a resolution of one millisecond.
         let after = after.max(SignedDuration::from_millis(1));
         self.requeue_after = Some(self.requeue_after.map_or(after, |now| now.min(after)));
     }
@@ -126,7 +126,7 @@ pub enum Action {
     /// Issues a service account token and stores it in a Secret. Deleting the Secret invalidates the token.
     PopulateTokenSecret {
         namespace: String,
-        /// The Secret's name. `uid` is a precondition.
+        /// The Secret's name. The `uid` field below is the Secret's UID, which is a precondition of the write.
         name: String,
         uid: String,
         account: String,

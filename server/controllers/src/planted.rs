@@ -1,6 +1,6 @@
-//! Deliberately injected bugs, which verify that the simulator detects such bugs. A bug has no effect unless it is
-//! enabled, and only the simulator enables bugs. They are compiled into every build, so that the simulator runs the
-//! same code that is released.
+//! Deliberately injected bugs, which are used to check that the simulator can detect real bugs of the same kind. An
+//! injected bug has no effect unless it is enabled, and only the simulator enables these bugs. They are compiled into
+//! every build, so that the simulator runs the same code that is released.
 
 use std::cell::Cell;
 

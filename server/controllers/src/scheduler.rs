@@ -64,8 +64,8 @@ const MAX_PODS_PER_PLAN: usize = 2000;
 /// Condition message for a pod with scheduling gates.
 const GATED_MESSAGE: &str = "Scheduling is blocked due to non-empty scheduling gates";
 
-/// Condition reason for a pod that fits on no node. Setting this reason also emits an event, which is not the case for
-/// a pod with scheduling gates.
+/// Condition reason for a pod that fits on no node. The scheduler emits an event when it sets this reason. It emits no
+/// event for a pod that is blocked by scheduling gates.
 const UNSCHEDULABLE: &str = "Unschedulable";
 
 /// Returns true if a change to an object of this kind may make a pending pod schedulable.

@@ -348,8 +348,8 @@ pub(crate) fn reserve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
             "uid": metadata.uid,
         }},
     });
-    // Do not add the `bound-by-controller` annotation to a PV that a user pre-bound. Without the annotation, the PV
-    // stays reserved even if the PVC binds to another PV.
+    // Do not add the `bound-by-controller` annotation to a PV that a user pre-bound. The controller does not clear the
+    // `claimRef` of a PV without this annotation, so the PV stays reserved even if the PVC binds to another PV.
     if !is_reserved_for_claim(volume, claim) {
         patch["metadata"]["annotations"] = json!({BOUND_BY_CONTROLLER: "yes"});
     }

@@ -91,8 +91,8 @@ pub struct View {
     /// Missing nodes that still have pods bound to them, each with the view time at which the node was first observed
     /// to be missing.
     absent_nodes: BTreeMap<String, Timestamp>,
-    /// The assumed pods, each with its UID and node. A pod is assumed if this scheduler has bound it but the watch has
-    /// not delivered the binding yet.
+    /// The assumed pods, each with its UID and node. A pod is "assumed" if this scheduler has bound the pod but the
+    /// watch has not delivered the binding yet.
     assumed: BTreeMap<ObjectKey, (String, String)>,
     /// Pods whose binding failed, with the number of consecutive failures and the end of their backoff.
     failed_bindings: BTreeMap<ObjectKey, (u32, Timestamp)>,
@@ -289,8 +289,8 @@ impl View {
             .map(String::as_str)
     }
 
-    /// Sets the assumed node on an updated pod. Before the watch delivers the binding, it may deliver an earlier change
-    /// in which the pod is still unbound.
+    /// If the updated pod is assumed, sets its assumed node again. This is needed because, before the watch delivers
+    /// the binding, the watch may deliver an earlier update in which the pod is still unbound.
     fn with_assumption(&mut self, pod: Arc<Pod>) -> Arc<Pod> {
         let key = ObjectKey::of(&pod.metadata);
         let Some((uid, node)) = self.assumed.get(&key) else {

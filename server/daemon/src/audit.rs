@@ -58,7 +58,7 @@ impl Shared {
     fn record_success(&self) {
         if self.loss_logged.swap(false, Ordering::Relaxed) {
             let lost = self.lost.load(Ordering::Relaxed);
-            tracing::info!(lost, "writing the audit log has resumed");
+            tracing::info!(lost, "resumed writing the audit log");
         }
     }
 }

@@ -18,8 +18,8 @@ use trireme_model::{kinds, meta};
 
 /// Poll interval, the same as the sync period of Kubernetes' autoscaler.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// Concurrency limit for listing pod metrics (one list per namespace), and also for querying metrics adapters. Lists
-/// that run at the same time share the API server's requests to the nodes.
+/// Concurrency limit for listing pod metrics (one list per namespace), and also for querying metrics adapters. To serve
+/// a list, the API server queries the nodes, and concurrent lists share the results of those queries.
 const CONCURRENT_LISTS: usize = 8;
 
 pub struct Usage {

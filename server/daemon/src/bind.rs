@@ -7,15 +7,15 @@ use trireme_model::kinds::Kinds;
 
 use crate::execute::{Failure, Outcome, execute_intent, report_result};
 
-/// Number of pods per `Bind` call. The overhead of a call is about the same as the cost of binding one pod, and a call
-/// returns only when its last pod is bound.
+/// Number of pods per `Bind` call. Larger batches amortize the overhead of a call, which is about the cost of binding
+/// one pod. However, a call returns only when its last pod is bound, so very large batches would add latency.
 const PODS_PER_CALL: usize = 128;
 /// Number of concurrent `Bind` calls, so that the server can process other calls while one call waits for the disk. The
 /// limit leaves capacity for users' writes.
 const MAX_CONCURRENT_CALLS: usize = 4;
-/// Number of concurrent bindings per batch when the server does not support batch binding, so that each binding is a
-/// separate call. With this value, all batches together have the same limit on writes in flight as any other
-/// controller's plan.
+/// Number of concurrent bindings per batch when the server does not support batch binding and each binding is a
+/// separate call. Multiplied by `MAX_CONCURRENT_CALLS`, this value equals the limit on concurrent writes that applies
+/// to any other controller's plan.
 const FALLBACK_CONCURRENCY: usize = 16;
 
 /// Executes intents that are all bindings.

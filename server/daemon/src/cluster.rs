@@ -346,8 +346,9 @@ impl ClusterService {
         published.is_none() && local.and_then(|local| local.parse().ok()).as_ref() == Some(token)
     }
 
-    /// Rejects a join if a Ready node with the same name has a different address. In all other cases the joining
-    /// machine takes over any existing Node object of that name, which is what a reinstalled machine needs.
+    /// Rejects a join if a Ready node has the same name as the joining machine but a different address. In all other
+    /// cases the joining machine takes over any existing Node object of that name, so that a reinstalled machine can
+    /// rejoin.
     fn check_node_name_available(&self, request: &JoinRequest) -> Result<(), Status> {
         let node = renewal::node(&self.replica, &request.name)?.unwrap_or_default();
         let entry = |list: &str, kind: &str, field: &str| {

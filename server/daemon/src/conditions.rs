@@ -89,8 +89,8 @@ pub async fn run(
             settled = true;
             continue;
         }
-        // Another pass follows after a delay. By then the view includes these writes, and any write based on a stale
-        // view has failed its precondition.
+        // Another pass over the objects follows after a delay. By then the view includes the writes of this plan. Any
+        // write that was based on a stale view has failed its precondition.
         let outcome = execute(&client, &recorder, &kinds, plan).await;
         if let Some(rejection) = outcome.rejection {
             tracing::warn!(rejection, "failed to update the status of mesh objects");

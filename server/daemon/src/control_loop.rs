@@ -1,10 +1,11 @@
 //! The control loop (observe, decide, execute), which runs the scheduler and all controllers on the leader.
 //!
-//! A controller never reconciles a key while the key's last plan is executing, or before the view includes that plan's
-//! writes. A stale view therefore cannot create anything twice.
+//! A controller never reconciles a key while the key's last plan is executing, or before the view (the controllers'
+//! cache of cluster state) includes that plan's writes. A stale view therefore cannot cause a controller to create an
+//! object twice.
 //!
-//! The loop has its own thread, because planning for thousands of pods would delay Raft heartbeats for too long. Its
-//! writes run as ordinary tasks.
+//! The loop has its own thread, because planning for thousands of pods on the async runtime would delay Raft heartbeats
+//! for too long. The plans' writes run as ordinary async tasks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -30,8 +31,8 @@ use crate::execute::{Outcome, execute, is_binding};
 use crate::informer::{self, Informer, InformerUpdate};
 use crate::{csr_signer, stored};
 
-/// Maximum number of plans that execute concurrently. Each plan has its own writes in flight, so the writes of
-/// additional plans would only wait in the Raft queue.
+/// Maximum number of plans that execute concurrently. Each plan already sends several writes concurrently, so a higher
+/// limit would not help: the additional writes would only wait in the Raft queue.
 const MAX_CONCURRENT_PLANS: usize = 64;
 /// Initial delay of the exponential backoff for a key whose plan failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
@@ -91,7 +92,8 @@ pub async fn run(
     shutdown: CancellationToken,
 ) {
     let (runtime, shutdown) = (Handle::current(), shutdown.child_token());
-    // Dropping this future does not stop the thread, so cancel it explicitly.
+    // Dropping this future does not stop the control loop's thread, so use a drop guard that cancels the thread's
+    // shutdown token.
     let _cancel_on_drop = shutdown.clone().drop_guard();
     let thread = tokio::task::spawn_blocking(move || {
         let control = ControlLoop::new(client, recorder, &configuration);

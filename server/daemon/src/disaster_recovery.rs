@@ -27,8 +27,8 @@ fn open(data: &Path) -> Result<(Directory, Identity)> {
     Ok((directory, identity))
 }
 
-/// Returns the state that could be recovered from the stopped server in the directory `data`. Does not modify the
-/// directory.
+/// Inspects the stopped server whose data directory is `data`, and returns the state that a recovery would keep. Does
+/// not modify the directory.
 pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
     let (directory, identity) = open(data)?;
     let ca = required(&directory, "peer-ca")?;

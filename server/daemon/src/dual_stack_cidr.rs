@@ -86,7 +86,7 @@ impl ClusterCidrs {
         }
         let (rule, remedy) = match is_ipv6_first(pods) {
             true => ("cannot change", "specify those CIDRs"),
-            false => ("must stay primary", "append the IPv6 CIDRs to them"),
+            false => ("must stay primary", "append the IPv6 CIDRs to those CIDRs"),
         };
         bail!(
             "the flags specify {} for pods and {} for services, but the cluster was created with {pods} and \
@@ -128,8 +128,8 @@ pub(crate) fn check_address(cluster_cidr: &str, address: IpAddr, is_server: bool
     )
 }
 
-/// Stores the IPv6 CIDRs from the flags in `identity`, and returns true if `identity` had no IPv6 CIDRs before. Once
-/// set, the CIDRs can never change, because Pods and Services have addresses from them.
+/// Copies the IPv6 CIDRs that the flags specify into `identity`, and returns true if `identity` had no IPv6 CIDRs
+/// before. Once set, the CIDRs can never change, because Pods and Services have addresses from them.
 pub(crate) fn enable_ipv6(identity: &mut Identity, ipv6: Option<Ipv6>) -> Result<bool> {
     let Some(requested) = ipv6.map(|it| it.to_string()) else {
         return Ok(false);

@@ -248,8 +248,8 @@ async fn perform(
             uid,
             node,
         } => {
-            // The view assumes that the pod is bound from the moment of the decision (`View::assume`), so there is no
-            // revision to wait for.
+            // The view treats the pod as bound as soon as the scheduler has chosen a node (`View::assume`), so the
+            // caller does not need to wait for the revision of this write.
             client.bind(namespace, name, uid, node).await?;
             Ok(None)
         }
@@ -283,7 +283,7 @@ async fn perform(
             let objects = objects.iter().cloned();
             if let Some(remaining) = first_nonempty_kind(client, objects, None).await? {
                 return Err(Error::Request(format!(
-                    "the CRD still has {remaining} objects"
+                    "custom resources of the CRD still exist: {remaining}"
                 )));
             }
             let crd = kinds::CUSTOM_RESOURCE_DEFINITION;

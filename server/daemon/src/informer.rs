@@ -19,7 +19,8 @@ use trireme_state::{Event, KeyValue, Revision};
 
 use crate::stored;
 
-/// Maximum number of events applied to the view before reconciling, so that a burst is reconciled once.
+/// Maximum number of events that are applied to the view before the controllers reconcile. Applying events in batches
+/// lets the controllers handle a burst of changes in one reconciliation.
 const MAX_BATCH_EVENTS: usize = 4096;
 /// Delay before relisting after the watch has ended.
 const RELIST_DELAY: Duration = Duration::from_millis(100);

@@ -162,7 +162,8 @@ impl JwksFetcher {
                     remaining = MIN_FETCH_INTERVAL;
                 }
             }
-            // Deleting the Secret triggers an immediate fetch.
+            // While waiting for the next fetch, keep checking that the key set's Secret exists. If the Secret was
+            // deleted, fetch the keys immediately.
             while !remaining.is_zero() {
                 tokio::time::sleep(MIN_FETCH_INTERVAL).await;
                 remaining = current().flatten().map_or(Duration::ZERO, |_| {

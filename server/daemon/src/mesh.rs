@@ -170,8 +170,9 @@ fn is_watched(kind: &Kind, key: &str) -> bool {
 
 /// Returns the authorizer of xDS streams, which only lets a workload request its own configuration.
 ///
-/// The claimed node must be the pod that the token is bound to or, for an unbound token, a workload of the token's
-/// service account. Cluster administrators may claim any node.
+/// A client claims to be a workload through the xDS `Node` in its request. That workload must be the pod that the
+/// client's token is bound to. If the token is not bound to a pod, the workload must run as the token's service
+/// account. Cluster administrators may claim any workload.
 pub fn admit(source: MeshSource) -> Admit {
     Arc::new(move |extensions: &Extensions, node: &Node| {
         let identity = extensions.get::<Identity>().ok_or_else(|| {

@@ -28,8 +28,8 @@ const NAMESPACE: &str = "istio-system";
 const FINALIZER: &str = "mesh.trireme.io/authority";
 /// Cluster version from which all servers configure proxies with workload identities.
 const MIN_CLUSTER_VERSION: trireme_state::ClusterVersion = 2;
-/// Time to wait for a new CA certificate to reach every proxy. A cluster that was created more recently than this has
-/// no proxies to wait for.
+/// Time to wait for a new CA certificate to reach every proxy. The wait is skipped in a cluster that is younger than
+/// this delay, because such a cluster has no proxies yet.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(60);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -85,7 +85,7 @@ async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
             return Ok(true);
         }
         let mesh = client.get(kinds::NAMESPACE, "", NAMESPACE).await;
-        let mesh = mesh.context("failed to read the CA's namespace")?;
+        let mesh = mesh.context("failed to read the namespace of the mesh CA Secret")?;
         let ca = CertificateAuthority::generate("cluster.local")?;
         let mut secret = json!({
             "apiVersion": "v1", "kind": "Secret", "type": "istio.io/ca-root",
@@ -146,7 +146,7 @@ async fn activate(client: &Client, secret: Value) -> Result<bool> {
         let mut secret = secret;
         secret["metadata"]["annotations"][CA_IN_USE_ANNOTATION] = "true".into();
         let updated = client.update(kinds::SECRET, &secret).await;
-        updated.context("failed to activate the CA")?;
+        updated.context("failed to mark the mesh CA as in use")?;
         return Ok(true);
     }
     Ok(false)

@@ -31,7 +31,9 @@ impl Peers {
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         reply.servers.into_iter().next().ok_or_else(|| {
-            Status::internal(format!("the response of {address} contains no status"))
+            Status::internal(format!(
+                "the status response from server {address} is empty"
+            ))
         })
     }
 

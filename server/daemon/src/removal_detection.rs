@@ -1,5 +1,5 @@
 //! Detects that this server was removed from the cluster while it was offline. The other servers no longer contact a
-//! removed server, so it has to ask them.
+//! removed server, so this server has to ask them whether it is still a member.
 
 use std::time::Duration;
 

@@ -27,7 +27,10 @@ pub async fn renew(
         .common_name
         .strip_prefix(NODE_USER_PREFIX)
         .ok_or_else(|| {
-            Status::permission_denied(format!("{:?} is not a node", subject.common_name))
+            Status::permission_denied(format!(
+                "cannot renew a node certificate for {:?}, which is not a node identity",
+                subject.common_name
+            ))
         })?;
     if validity.is_expired(SystemTime::now()) && !node_exists(replica, name).await? {
         return Err(Status::permission_denied(format!(

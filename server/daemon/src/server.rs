@@ -331,8 +331,8 @@ async fn load_or_create_identity(
                 options.name
             );
         }
-        // Add the servers from `--join`, because every server that this one knew may have been replaced while it was
-        // down.
+        // Add the server addresses from `--join`, because all previously known servers may have been replaced while
+        // this server was down.
         if let Start::Join { servers, .. } = &options.start {
             identity.others.retain(|known| !servers.contains(known));
             identity.others.extend(servers.iter().cloned());
@@ -437,8 +437,9 @@ async fn become_member(
                 .initialize(BTreeMap::from([(identity.id, member)]))
                 .await?;
         }
-        // Record on disk that this server is a member only after it has been the leader, because only then is its store
-        // guaranteed to be non-empty. If no leader is elected in time, the membership is recorded at the next start.
+        // Record on disk that this server is a member only after this server has become the leader, because only then
+        // is its store guaranteed to be non-empty. If no leader is elected in time, the membership is recorded at the
+        // next start.
         if replica.wait_for_leader(LEADER_TIMEOUT).await.is_none() {
             return Ok(());
         }

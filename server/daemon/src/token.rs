@@ -53,13 +53,14 @@ pub struct TokenRestrictions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenRejection {
     #[error(
-        "this cluster does not know the token (revoked, or of another cluster); `trireme token` on a server prints a valid one"
+        "the join token was revoked or belongs to another cluster; `trireme token` on a server prints a valid one"
     )]
     Unknown,
     #[error("the token expired at {0}; create a new one with `trireme token create` on a server")]
     Expired(Timestamp),
     #[error(
-        "the token is for nodes, but this is a server; create a server token with `trireme token create --for server`"
+        "the join token is valid only for nodes and cannot join a server; create a server token with `trireme \
+         token create --for server`"
     )]
     NodesOnly,
 }

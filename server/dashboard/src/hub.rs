@@ -15,8 +15,8 @@ use crate::tap::Taps;
 use crate::traces::Store;
 use crate::traffic::Window;
 
-/// How long a query stays active, in seconds. This is several times longer than a slow poll, in which one server times
-/// out, so a query does not expire between two polls of a client.
+/// How long a query stays active after a client last polled it, in seconds. This is several times the duration of a
+/// slow poll (a poll in which one server times out), so a query does not expire between two polls of a client.
 pub const QUERY_TTL_SECONDS: u64 = 10;
 
 /// The authenticated identity of a proxy.

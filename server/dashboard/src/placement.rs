@@ -24,7 +24,12 @@ pub async fn explain(
     for kind in &kinds {
         api.permits(user, "list", kind, "", "")?;
     }
-    let busy = |_| Status::too_many_requests("another pod is being explained", 1);
+    let busy = |_| {
+        Status::too_many_requests(
+            "another scheduling explanation is in progress; try again",
+            1,
+        )
+    };
     let _permit = dashboard.explaining.try_acquire().map_err(busy)?;
     let client = dashboard.servers.local_client()?;
     let mut options = ListOptions::default();

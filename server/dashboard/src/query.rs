@@ -161,8 +161,8 @@ pub async fn handle(
         Permission::ProxyDashboard.check(api, user)?;
         return partial_result(hub, endpoint, &query);
     }
-    // Any query may open connections to other servers. Register it with the hub, so that the connections are closed
-    // when the last query has expired.
+    // Any query may open connections to other servers. Register the query with the hub, so that the connections are
+    // closed when the last query has expired.
     hub.query(|_, _| ());
     let namespace = query.text("namespace").to_owned();
     match endpoint {

@@ -83,7 +83,7 @@ impl Servers {
         }
     }
 
-    /// Returns this server's partial result together with those that the other servers return at `path`.
+    /// Returns this server's partial result together with the partial results that the other servers return at `path`.
     pub async fn fan_out<T: DeserializeOwned>(
         &self,
         local: T,

@@ -26,8 +26,8 @@ const MAX_REPORT_BYTES: usize = 1 << 20;
 /// Timeout for the first message, in which a proxy identifies itself.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum age of a telemetry stream. The limit exists because the proxy's token is only checked when the stream opens.
-/// It is slightly longer than the maximum age of an xDS stream, because a proxy closes its telemetry stream together
-/// with its xDS stream.
+/// A proxy closes its telemetry stream together with its xDS stream, so this limit is slightly longer than the maximum
+/// age of an xDS stream, and the xDS stream normally ends first.
 const MAX_AGE: Duration = Duration::from_secs(75 * 60);
 /// Minimum interval between reports, so that no proxy can keep a server busy.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -59,8 +59,9 @@ impl Reports {
         let (_, extensions, mut reports) = request.into_parts();
         let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, reports.message()).await;
         let node = first.unwrap_or(Ok(None))?.and_then(|first| first.node);
-        let node =
-            node.ok_or_else(|| Status::invalid_argument("the first report names no node"))?;
+        let node = node.ok_or_else(|| {
+            Status::invalid_argument("the first telemetry report on a stream must include the node")
+        })?;
         (self.admit)(&extensions, &node)?;
         let id = node.id.parse::<NodeId>();
         let id = id.map_err(|error| Status::invalid_argument(error.to_string()))?;

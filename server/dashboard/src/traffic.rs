@@ -14,8 +14,8 @@ use crate::hub::QUERY_TTL_SECONDS;
 const WINDOW_SECONDS: u64 = 15;
 /// Number of seconds after a subscription starts until all proxies are reporting complete one-second intervals.
 const WARMUP_SECONDS: u64 = 2;
-/// Proxies report each host that outlier detection has ejected once per second. After this many seconds without such a
-/// report, the host counts as restored.
+/// Once per second, proxies report each host that outlier detection has ejected. After this many seconds without such a
+/// report, the host is considered to be back in service.
 const EJECTION_TTL_SECONDS: u64 = 3;
 /// Maximum number of tracked flows. The same limit applies to ejected hosts. At about 10 KB per flow, the flows use up
 /// to 40 MB while a large mesh is observed.
@@ -160,8 +160,9 @@ pub struct Traffic {
     pub full: bool,
 }
 
-/// Returns the source and destination of a flow, limited to what both the client's proxy and the server's proxy know.
-/// The source of a TCP flow is omitted, because the server's proxy does not know the source of a plain TCP connection.
+/// Returns the source and destination of a flow, limited to the information that both the client's proxy and the
+/// server's proxy have. The source of a TCP flow is omitted, because the server's proxy does not know the source of a
+/// plain TCP connection.
 fn ends(way: &FlowKey) -> (Option<Party>, Party) {
     (
         (!way.tcp).then(|| way.source.clone()),

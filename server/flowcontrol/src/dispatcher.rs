@@ -169,7 +169,7 @@ impl Dispatcher {
             self.levels[index].configure(spec);
             return;
         }
-        // Reuse the slot of a removed level that has drained.
+        // Reuse the slot of a priority level that was removed and has no requests left.
         let mut levels = self.levels.iter();
         match levels.position(|level| !level.active && level.is_idle()) {
             Some(index) => {

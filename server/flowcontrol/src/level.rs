@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 
 use crate::shuffle_sharding::{MAX_HAND_SIZE, deal};
 
-/// Maximum number of queues allocated per priority level. With this many queues and a shuffle sharding hand size of
-/// six, only about two in a million flows share a hand. More queues would cost memory and time without improving
-/// isolation.
+/// Maximum number of queues allocated per priority level. Shuffle sharding assigns each flow a small subset of the
+/// queues, called its hand. With this many queues and a hand size of six, only about two in a million flows share a
+/// hand. More queues would cost memory and time without improving isolation.
 const MAX_QUEUES: usize = 4096;
 /// Upper limit on the seats of one request, as in Kubernetes. A priority level may impose a lower limit.
 const MAX_WIDTH: u64 = 10;
@@ -163,7 +163,8 @@ impl Level {
             return 0;
         }
         let seats = match self.spec.response {
-            // Exempt requests need no seats, so they never take more than the level's nominal seats from other levels.
+            // Exempt requests do not need seats. However many are running, count at most the level's nominal seats as
+            // unavailable to other levels.
             LimitResponse::Exempt => self.seats.min(self.nominal),
             LimitResponse::Reject | LimitResponse::Queue { .. } => self.seats,
         };

@@ -1,7 +1,7 @@
-//! Retries for requests to an application that is shutting down or has crashed, so that its own sidecar cannot reach
-//! it. The sidecar still accepts connections, so clients see no connect failure. The sidecar therefore adds a marker
-//! header to the error response that it generates, and clients that retry on `connect-failure` also retry on that
-//! header. This is as safe as retrying a connect failure, because the application never received the request.
+//! Retries for requests that a sidecar cannot deliver to its own application, because the application is shutting down
+//! or has crashed. The sidecar still accepts connections, so clients see no connect failure. The sidecar therefore adds
+//! a marker header to the error response that it generates, and clients that retry on `connect-failure` also retry on
+//! that header. This is as safe as retrying a connect failure, because the application never received the request.
 
 use crate::proto::{accesslog, core, hcm, route};
 

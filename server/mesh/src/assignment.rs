@@ -60,8 +60,8 @@ pub fn assignment(
     }
 }
 
-/// Groups endpoints by locality. Failover depends on host ejection, so without outlier detection all endpoints have the
-/// same priority.
+/// Groups endpoints by locality. Failover to another locality happens only when outlier detection ejects hosts, so
+/// without outlier detection all endpoints have the same priority.
 pub fn localities(
     endpoints: &[Endpoint],
     mesh: &MeshConfig,

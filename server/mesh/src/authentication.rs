@@ -116,7 +116,7 @@ fn any(mut requirements: Vec<jwt::JwtRequirement>) -> jwt::JwtRequirement {
     }
 }
 
-/// Builds a requirement that passes if one issuer validates a token or if no issuer finds an invalid one.
+/// Builds a requirement that passes if any issuer validates a token, or if no issuer finds an invalid token.
 fn valid_or_missing(issuers: std::ops::Range<usize>) -> jwt::JwtRequirement {
     let missing = || requires(RequiresType::AllowMissing(protobuf::Empty {}));
     let each = issuers
@@ -163,7 +163,8 @@ fn provider(view: &View, workload: &Workload, rule: &JwtRule) -> jwt::JwtProvide
         normalize_payload_in_metadata: Some(NormalizePayload {
             space_delimited_claims,
         }),
-        // Gateway routes may match on JWT claims, so the route must be recomputed.
+        // Gateway routes may match on JWT claims, so the route must be selected again after the token has been
+        // validated.
         clear_route_cache: workload.role == Role::Router,
         ..jwt::JwtProvider::default()
     }

@@ -287,7 +287,8 @@ fn rules(view: &View, workload: &Workload, port: u32, http: bool) -> Vec<Rules> 
                     _ => None,
                 };
                 for policy in policies(view, workload, istio_action, dry_run) {
-                    // An `ALLOW` policy without rules denies everything, so create the map even if it stays empty.
+                    // An `ALLOW` policy without rules denies everything. An empty map of RBAC policies expresses that,
+                    // so create the map even if no rules are added to it.
                     all.get_or_insert_default()
                         .extend(rbac_policies(view, policy, http));
                 }

@@ -91,9 +91,9 @@ impl Server {
             || (self.protocol == Protocol::Https && terminates_tls(&self.server))
     }
 
-    /// Returns true if the server affects traffic for the host even without any attached route. This is not the case
-    /// for a wildcard host on a plain HTTP or TLS passthrough server, where the wildcard only determines which routes
-    /// may attach.
+    /// Returns true if the server affects traffic for the host even when no route is attached to the server. Returns
+    /// false for a wildcard host on a plain HTTP or TLS passthrough server, because such a wildcard only determines
+    /// which routes may attach.
     pub fn occupies(&self, host: &str) -> bool {
         !host::is_wildcard(host)
             || match self.traffic() {

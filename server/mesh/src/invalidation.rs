@@ -55,7 +55,7 @@ pub struct Invalidation {
     pub endpoints: BTreeSet<String>,
     /// Resource types for which any resource of any workload may have changed.
     pub types: Types,
-    /// The changed pods for which only the pod's own proxy configuration is affected.
+    /// The changed pods whose change affects only their own proxy's configuration.
     pub workloads: BTreeSet<ObjectKey>,
     /// The changed objects, as `kind namespace/name`, for logs and status.
     pub objects: BTreeSet<String>,

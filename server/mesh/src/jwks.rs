@@ -99,8 +99,8 @@ pub(crate) fn usable_jwks<'a>(view: &'a View, rule: &'a JwtRule) -> Option<&'a s
 }
 
 /// Returns a placeholder JWKS that validates no token. An empty JWKS cannot be used for this purpose, because Envoy
-/// rejects it. The bytes of the placeholder's Ed25519 public key are an English sentence, so nobody knows a matching
-/// private key.
+/// rejects it. The placeholder's Ed25519 public key consists of the bytes of an English sentence. It was not generated
+/// from a private key, so nobody knows a private key that matches it.
 pub(crate) fn reject_all_jwks() -> String {
     let x = URL_SAFE_NO_PAD.encode("keys of the issuer are not known");
     json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "alg": "EdDSA", "kid": "unknown", "x": x}]})

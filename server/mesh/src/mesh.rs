@@ -139,7 +139,7 @@ impl Mesh {
         (!account.is_empty()).then_some((ca, identity))
     }
 
-    /// Returns the workload that the pod's proxy would identify itself as when it connects.
+    /// Returns the `Workload` that the pod's proxy would report as its identity when it connects.
     pub fn workload_of_pod(&self, key: &ObjectKey) -> Option<Workload> {
         let pod = self.view.pods.get(key)?;
         Some(Workload {
@@ -208,8 +208,8 @@ impl Mesh {
         )
     }
 
-    /// Returns the part of an invalidation that affects a workload. `scope_version` is the version of its scope when
-    /// its configuration was last generated.
+    /// Returns the part of an invalidation that affects a workload. `scope_version` is the version that the workload's
+    /// scope had when the workload's configuration was last generated.
     pub fn affected(
         &self,
         invalidation: &Invalidation,

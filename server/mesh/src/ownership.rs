@@ -100,7 +100,7 @@ type Rank = (u64, Option<Timestamp>);
 struct Claimant {
     source: Source,
     created: Rank,
-    /// The claims that admission has recorded on the object, by host. Each entry holds the claim's target, its
+    /// The claims that admission has recorded on the object, by host. Each entry holds the claim's target, the claim's
     /// listener, and the revision at which the claim was made.
     recorded: BTreeMap<String, Vec<(String, String, u64)>>,
     shares: Vec<String>,
@@ -127,8 +127,9 @@ impl Claimant {
         }
     }
 
-    /// Returns the rank of the object's claim on `host`, which must be written as it is in the object. A route has one
-    /// claim per Gateway, selected by `gateway`. A Gateway has one claim per port, selected by `port`.
+    /// Returns the rank of the object's claim on `host`. `host` must be spelled as it is in the object. A route has one
+    /// claim per Gateway, and `gateway` selects among those claims. A Gateway has one claim per port, and `port`
+    /// selects among those claims.
     fn rank(&self, host: &str, gateway: Option<&str>, port: Option<u32>) -> Rank {
         let all = self.recorded.get(&host.to_ascii_lowercase());
         let matching = all.into_iter().flatten().filter(|(target, listener, _)| {

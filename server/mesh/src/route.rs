@@ -26,8 +26,7 @@ pub use matching::{header, is_catch_all, match_any, route_match};
 
 /// Istio's size limit for the body of a direct response.
 const DIRECT_RESPONSE_MAX_BYTES: u32 = 1024 * 1024;
-/// The only port on which VirtualService hosts that match no service are routed. Clients resolve such hosts through
-/// DNS.
+/// VirtualService hosts that match no service are routed only on this port. Clients resolve such hosts through DNS.
 const UNREGISTERED_HOSTS_PORT: u32 = 80;
 
 /// Parses a route configuration name: `HOST:PORT` for a service that uses protocol detection, otherwise `PORT`.

@@ -408,8 +408,8 @@ fn sidecar_egress(
     };
     let mut services = BTreeMap::new();
     let mut pick = |name: &String, service: &Arc<Service>| {
-        // Several namespaces may define a service with this host, and the Sidecar's host pattern may select a different
-        // one than is visible by default.
+        // Several namespaces may define a service with this host. The Sidecar's host pattern may select a different
+        // service than the service that is visible by default.
         let candidates = view.registry.for_host(name).iter();
         let picked = [service].into_iter().chain(candidates);
         let mut picked = picked.filter(|it| {

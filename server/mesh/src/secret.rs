@@ -23,9 +23,9 @@ pub struct Requester<'a> {
     pub may_read: &'a dyn Fn(&ObjectKey) -> bool,
 }
 
-/// Returns the subscribed secrets that the requester is authorized to receive. They come from the workload's namespace
-/// or, for an Ingress, from the Ingress's namespace. A private key is sent only to a requester that may read the
-/// Secret, or to a gateway pod that serves the corresponding certificate.
+/// Returns the subscribed secrets that the requester is authorized to receive. The secrets come from the workload's
+/// namespace or, for an Ingress, from the Ingress's namespace. A private key is sent only to a requester that may read
+/// the Secret, or to a gateway pod that serves the corresponding certificate.
 pub fn secrets(
     view: &View,
     scope: &Scope,
@@ -71,7 +71,7 @@ pub fn secrets(
             if names.contains(&name)
                 && let Some((key, secret)) = find(view, &workload.namespace, &name, &plain)
             {
-                // A CA bundle contains no private key.
+                // A CA bundle contains no private key, so any pod may receive it.
                 let is_public = pod.is_some() && plain.ends_with(CA_SECRET_SUFFIX);
                 if is_served || is_public || (requester.may_read)(&key) {
                     local.insert(name.clone(), Resource::new(name, &secret));

@@ -334,7 +334,8 @@ impl View {
             None => drop(self.pods.remove(key)),
         }
         let mut invalidation = Invalidation::default();
-        // Do not compare the pod's readiness, because readiness changes arrive through the Service's EndpointSlices.
+        // Do not compare the pod's readiness. The mesh learns of readiness changes from the Service's EndpointSlices
+        // instead.
         let endpoint_fields = |pod: &Option<Arc<Pod>>| {
             pod.as_ref().map(|it| {
                 (

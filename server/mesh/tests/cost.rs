@@ -11,8 +11,9 @@ use trireme_mesh::{Kind, Mesh, Subscription, Types, Workload};
 const ENDPOINTS: usize = 10;
 /// Number of measured changes. The median is used, to tolerate a busy machine.
 const ROUNDS: usize = 201;
-/// Maximum allowed slowdown in the large mesh, relative to the small mesh. Some slowdown is expected, because tree
-/// depth and cache misses grow with size. A scan of all services would be 50 times slower.
+/// Maximum allowed slowdown in the large mesh, relative to the small mesh. Some slowdown is expected, because a larger
+/// mesh has deeper index trees and more CPU cache misses. An implementation that scanned all services would be 50 times
+/// slower in the large mesh.
 const MAX_SLOWDOWN: f64 = 4.0;
 
 fn service(index: usize) -> Value {

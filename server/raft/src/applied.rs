@@ -186,7 +186,8 @@ impl Applied {
             start,
             end,
             wake: Notify::new(),
-            // Any buffered revision may match a new watcher.
+            // Start at revision 0, because any revision that is already in the buffer may contain events for the new
+            // watcher.
             first_match: AtomicU64::new(0),
         });
         recent.watchers.insert(id, watcher.clone());

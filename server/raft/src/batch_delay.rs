@@ -62,8 +62,9 @@ impl<T> Batcher<T> {
             };
             timeout(delay, fill).await.ok();
         }
-        // Tokio runs a woken task immediately after the task that woke it, so only one proposal may be queued so far.
-        // Yield so that other ready tasks can enqueue their proposals too.
+        // Tokio runs a woken task immediately after the task that woke it. This task may therefore be running right
+        // after the first proposer, before the other proposers have had a turn. Yield so that those tasks can enqueue
+        // their proposals too.
         tokio::task::yield_now().await;
         while batch.len() < MAX_QUEUED
             && let Ok(next) = self.queue.try_recv()

@@ -49,8 +49,9 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const JOIN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_CHECK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The release that this build emulates. Only the simulator and tests choose another release, so that they can run
-/// mixed-release clusters using the production code.
+/// The Trireme release whose behaviour this server emulates. Production servers always use the current release. Only
+/// the simulator and tests choose another release, so that they can run mixed-release clusters using the production
+/// code.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Release {
@@ -247,8 +248,9 @@ impl Core {
         if self.cluster_version() >= version {
             return;
         }
-        // Poll the members twice: first without marking their stores, then with marking. If finalization is going to
-        // fail, no store is then needlessly made unreadable by older releases.
+        // Poll the members twice. The first poll only asks which versions they support. The second poll also marks
+        // their stores as unreadable by older releases. If a member does not support the version, finalization stops
+        // after the first poll, and no store is marked needlessly.
         for ready_for in [FIRST_CLUSTER_VERSION, version] {
             if self
                 .max_common_version(ready_for)

@@ -1,11 +1,11 @@
 //! Disk space monitoring: writes are rejected while there is still enough space to stop cleanly.
 //!
 //! A failed disk write would stop the replica, so two thresholds keep the disk from filling up. Below
-//! [`RESERVE_BYTES`], a replica reports that it is low on space. A leader in that state transfers leadership
-//! (`leader_transfer.rs`), and rejects proposals if the members that still have space are not a quorum. Below
-//! [`CRITICAL_BYTES`], a replica also stops accepting entries from the leader, and fails requests that would wait for
-//! those entries. Votes are small enough to be written even then. Reads continue throughout; if this replica has fallen
-//! behind, other servers serve them.
+//! [`RESERVE_BYTES`], a replica reports that it is low on space. A leader that is low on space transfers leadership
+//! (`leader_transfer.rs`), and rejects proposals if the members that still have space do not form a quorum. Below
+//! [`CRITICAL_BYTES`], a replica also stops accepting log entries from the leader, and fails requests that would wait
+//! for those entries. Raft votes are small enough to be written even below that threshold. The cluster keeps serving
+//! reads throughout: if this replica has fallen behind, other servers serve the reads.
 
 use std::io;
 use std::sync::Arc;

@@ -13,7 +13,7 @@ pub enum ProposeError {
     #[error("disk full: {0}")]
     DiskFull(String),
     /// The command exceeds the maximum size of a log entry. It was not proposed.
-    #[error("command of {bytes} bytes is larger than the limit of {limit}")]
+    #[error("the Raft command has {bytes} bytes, which exceeds the limit of {limit}")]
     TooLarge { bytes: usize, limit: usize },
     /// The command requires a cluster version higher than the finalized cluster version, so some member might be unable
     /// to apply the command. The command was not proposed.
@@ -61,7 +61,9 @@ pub enum ReadError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// The watcher fell so far behind that events it had not read were compacted.
-    #[error("revision {after} has been compacted; the oldest that can be watched from is {oldest}")]
+    #[error(
+        "revision {after} has been compacted; the oldest revision that a watch can start from is {oldest}"
+    )]
     Compacted { after: Revision, oldest: Revision },
     #[error("failed to read the store: {0}")]
     Storage(String),

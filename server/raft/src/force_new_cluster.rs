@@ -1,8 +1,9 @@
 //! Force-new-cluster recovery: creates the store of a single-server cluster, either from a backup or from the store of
 //! the last surviving server.
 //!
-//! These functions work on the store directly, and no server may be running on it. The [revision is
-//! bumped](trireme_state::revision_bump) so that clients that have seen later revisions must relist.
+//! These functions work on the store directly, so no server may be running on the store. Clients may have seen
+//! revisions that are newer than the recovered state. The [revision is bumped](trireme_state::revision_bump) to force
+//! those clients to relist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -48,7 +49,7 @@ pub fn restore_store(
     std::fs::create_dir_all(directory)?;
     let engine = RocksEngine::open(directory, owner)?;
     if engine.last(Column::State)?.is_some() || engine.get(Column::Meta, VOTE)?.is_some() {
-        let message = format!("{} already contains a store", directory.display());
+        let message = format!("{} already contains a Raft store", directory.display());
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
     }
     let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -105,7 +106,7 @@ pub fn force_new_cluster(directory: &Path, owner: &Owner, member: Member) -> io:
     let last = applied.ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,
-            "the store has never been part of a cluster",
+            "the Raft store has never been part of a cluster",
         )
     })?;
     let vote = engine.get(Column::Meta, VOTE)?;

@@ -313,7 +313,8 @@ fn bytes(hex: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Returns samples for cluster version 2 and the protobuf envelopes, which are recorded from release 5c8f601f onwards.
+/// Returns samples for cluster version 2 and for the protobuf envelopes. The golden files contain these samples from
+/// release 5c8f601f onwards.
 fn version_2_samples() -> Vec<Sample> {
     fn message<T: prost::Message + Default>(name: &'static str, value: T) -> Sample {
         Sample {

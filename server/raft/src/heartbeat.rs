@@ -104,8 +104,8 @@ impl Stream {
             let response = tokio::select! {
                 biased;
                 response = self.responses.next() => response.ok_or_else(closed)??,
-                // Keep sending heartbeats while waiting: a peer with a high round-trip time or a slow disk would
-                // otherwise start an election.
+                // Keep sending heartbeats while waiting for the response. Otherwise, a peer with a high round-trip time
+                // or a slow disk would receive heartbeats too rarely and would start an election.
                 () = &mut repeat => {
                     repeat.set(tokio::time::sleep(interval));
                     self.push(&request)?;

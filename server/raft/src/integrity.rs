@@ -66,7 +66,9 @@ pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
     let last = next.checked_sub(1);
     // Entry 0 is an exception: it holds a new cluster's initial membership, and is written before any vote.
     if vote.is_none() && last.max(applied) > Some(0) {
-        return Err(damaged("the store has log entries but no vote".to_owned()));
+        return Err(damaged(
+            "the Raft store has log entries but no persisted vote".to_owned(),
+        ));
     }
     if applied < purged {
         return Err(damaged(format!(

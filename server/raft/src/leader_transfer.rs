@@ -10,8 +10,9 @@ use crate::message::ChangeResponse;
 use crate::replica::Core;
 
 /// Delay before each transfer attempt, which gives every follower time to report whether its own disk is full. Replicas
-/// write the same data, so their disks tend to fill up together. If all disks are full, a newly elected leader could
-/// serve no requests, whereas the current leader can still serve reads.
+/// write the same data, so their disks tend to fill up together. If all disks are full, leadership must not be
+/// transferred: a newly elected leader would be unable to serve any request, whereas the current leader can still serve
+/// reads.
 const TRANSFER_DELAY: Duration = Duration::from_millis(500);
 
 impl Core {

@@ -26,12 +26,13 @@ use crate::timing::Timing;
 
 /// Initial backoff after a failed dial. It doubles with each further failure.
 const INITIAL_DIAL_BACKOFF_MS: u64 = 25;
-/// Maximum dial backoff. A peer that recovers is reconnected within this time.
+/// Maximum dial backoff. After a peer recovers, the link reconnects within this time.
 const MAX_DIAL_BACKOFF_MS: u64 = 800;
 /// Number of consecutive dial failures after which the peer is logged as unreachable. This many failures take about one
 /// second.
 const FAILURES_BEFORE_WARNING: u32 = 4;
-/// Maximum size of a message between servers. It must fit a batch of entries, one of which may be very large.
+/// Maximum size of a message between servers. The limit must allow for a batch of log entries in which one entry is
+/// very large.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// HTTP/2 flow-control window of a stream. The connection window is twice this size.
 const WINDOW_BYTES: u32 = 4 << 20;
@@ -49,12 +50,12 @@ impl fmt::Display for NotSent {
 impl Error for NotSent {}
 
 /// The request header that holds the ID of the intended recipient. A different server may be listening at the
-/// recipient's address, for example a server that rejoined with a wiped disk and a new ID that the sender does not know
-/// yet. If the new server responded in place of the old server, it could contradict the old server's votes and
+/// recipient's address. For example, a server may have rejoined with a wiped disk, under a new ID that the sender does
+/// not know yet. If the new server responded in place of the old server, it could contradict the old server's votes and
 /// acknowledgements.
 pub const SERVER_ID_HEADER: &str = "trireme-server-id";
-/// The request header that holds the cluster version whose encoding the message uses; see [`codec`](crate::codec). A
-/// missing header means version 1, which all messages of this release use.
+/// The request header that states which cluster version's encoding the message uses; see [`codec`](crate::codec). A
+/// missing header means version 1. This release encodes all messages as version 1.
 pub const ENCODING_VERSION_HEADER: &str = "trireme-level";
 /// Status code for rejecting a request that is addressed to another server, or that uses the encoding of a later
 /// release.

@@ -22,7 +22,7 @@ use crate::log_size::LogSize;
 pub const VOTE: &[u8] = b"vote";
 pub const PURGED: &[u8] = b"purged";
 
-/// Size limit of the cache for entries that are already durable. It holds a few seconds of writes.
+/// Size limit of the cached entries that are already durable. This size is enough for a few seconds of writes.
 const MAX_CACHED_BYTES: usize = 4 << 20;
 /// Limit on the number of cached entries. The byte limit alone is not enough, because it does not count the per-entry
 /// overhead, which dominates for small entries.
@@ -130,7 +130,8 @@ impl Shared {
 }
 
 impl LogStore {
-    /// Opens the log. Entries beyond `limit_bytes` should be purged as soon as a snapshot covers them.
+    /// Opens the log. When the log exceeds `limit_bytes`, the oldest entries should be purged as soon as a snapshot
+    /// covers them.
     pub fn open(engine: Arc<dyn Engine>, limit_bytes: u64) -> io::Result<LogStore> {
         let read = |key| engine.get(Column::Meta, key);
         let mut shared = Shared {
@@ -148,7 +149,8 @@ impl LogStore {
         })?;
         let last = engine.last(Column::Log)?;
         let last = last.map(|(_, bytes)| decode::<Entry>(&bytes)).transpose()?;
-        // The purge marker may be durable while the deletion of the entries was lost, or the reverse.
+        // After a crash, the purge marker may be on disk although the deletion of the entries was lost, or the entries
+        // may be deleted although the marker was lost.
         shared.last = last.map(|entry| entry.log_id).max(shared.purged);
         Ok(LogStore {
             engine,

@@ -53,7 +53,7 @@ impl LogSize {
         passed
     }
 
-    /// Removes the entries from `index` onwards, with a precision of one segment.
+    /// Records that the entries from `index` onwards were removed. The tracked size is accurate to one segment.
     pub fn truncate(&mut self, index: u64) {
         while self.marks.back().is_some_and(|mark| mark.index >= index) {
             self.marks.pop_back();
@@ -64,7 +64,7 @@ impl LogSize {
             .map_or(self.start, |mark| mark.total_bytes);
     }
 
-    /// Removes the entries up to and including `index`, with a precision of one segment.
+    /// Records that the entries up to and including `index` were removed. The tracked size is accurate to one segment.
     pub fn purge(&mut self, index: u64) {
         while let Some(mark) = self.marks.front()
             && mark.index <= index

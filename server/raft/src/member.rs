@@ -6,9 +6,9 @@ use std::fmt;
 use tokio::time::Instant;
 use trireme_state::{ClusterVersion, Revision};
 
-/// A server as recorded in the Raft membership. A server ID identifies a disk and the votes and entries stored on it. A
-/// server whose disk was wiped must be removed and added under a new ID, whereas one that only changed its address
-/// keeps its ID.
+/// A server as recorded in the Raft membership. A server ID identifies a disk, together with the votes and entries
+/// stored on that disk. A server whose disk was wiped must be removed and added under a new ID, whereas a server that
+/// only changed its address keeps its ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// Human-readable name of the server.
@@ -73,7 +73,8 @@ pub struct ReplicaStatus {
     pub cluster_version: ClusterVersion,
     /// The highest cluster version that this replica supports.
     pub max_cluster_version: ClusterVersion,
-    /// The scheduled finalization. Set only on the leader, while all members support a higher cluster version.
+    /// The scheduled cluster version finalization. Set only on the leader, and only while all members support a cluster
+    /// version higher than the current version.
     pub finalization: Option<Finalization>,
     /// On the leader: members that have not responded recently, or not yet in this term.
     pub unresponsive: Vec<u64>,

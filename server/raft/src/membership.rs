@@ -159,8 +159,8 @@ impl Core {
             .change_membership(ChangeMembers::SetNodes(nodes), true)
             .await;
         if changed.is_ok() && id != self.id {
-            // openraft keeps using the existing links to this member. Looking a link up with the new `member` updates
-            // its address.
+            // openraft keeps using the existing links to this member. Calling `links.get` with the new `member` updates
+            // the address of each link.
             for purpose in [Purpose::Log, Purpose::Snapshot] {
                 self.links.get(id, &member, purpose);
             }
@@ -175,13 +175,13 @@ impl Core {
             let membership = metrics.membership_config.membership();
             if membership.get_node(&id).is_none() {
                 return ChangeResponse::Rejected {
-                    reason: format!("server {id} is not a member"),
+                    reason: format!("server {id} is not a cluster member"),
                 };
             }
             let voters: BTreeSet<u64> = membership.voter_ids().collect();
             if voters.len() == 1 && voters.contains(&id) {
                 return ChangeResponse::Rejected {
-                    reason: format!("server {id} is the only voter"),
+                    reason: format!("cannot remove server {id}: it is the only voter"),
                 };
             }
             voters.contains(&id)
@@ -213,7 +213,7 @@ impl Core {
         };
         if !is_voter {
             return ChangeResponse::Rejected {
-                reason: format!("server {to} is not a voter"),
+                reason: format!("cannot transfer leadership to server {to}: it is not a voter"),
             };
         }
         if let Err(error) = self.raft.trigger().transfer_leader(to).await {

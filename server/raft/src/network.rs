@@ -131,9 +131,10 @@ impl PeerNetwork {
     }
 }
 
-/// Delays commit-only requests (which carry no entries and only advance the commit index) by yielding to the scheduler
-/// once, so that the response to the proposing client is sent first. If another request with the same vote and previous
-/// log ID arrives during the yield, that request is sent instead.
+/// Delays each commit-only request, so that the response to the proposing client is sent first. A commit-only request
+/// carries no entries and only advances the commit index. The delay is a single yield to the scheduler. If another
+/// request with the same vote and previous log ID arrives during the yield, the newer request is sent instead of the
+/// commit-only request.
 fn defer_commit_updates<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,

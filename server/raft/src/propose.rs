@@ -18,8 +18,8 @@ use crate::link::{Purpose, not_sent};
 use crate::message::{ProposeMessage, ProposeResponse, ReadIndexResponse, parse, payload};
 use crate::replica::Core;
 
-/// Maximum size of a log entry. The largest Kubernetes object is 1.5 MiB, and a transaction of many smaller objects
-/// also fits.
+/// Maximum size of a log entry. The limit allows for the largest Kubernetes object (1.5 MiB), and for a transaction of
+/// many smaller objects.
 pub const MAX_COMMAND_BYTES: usize = 8 << 20;
 /// Interval between retries while there is no leader. A leadership change triggers a retry immediately.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -120,7 +120,7 @@ impl Core {
             () = self.stop.cancelled() => return false,
             changed = tokio::time::timeout(pause, leadership.changed()) => match changed {
                 Ok(Ok(())) => {}
-                // Do not treat a closed channel as a change, or the caller would spin.
+                // Do not treat a closed channel as a leadership change, or the caller would retry in a busy loop.
                 Ok(Err(_)) => return false,
                 Err(_) if lost => return false,
                 Err(_) => {}
@@ -162,7 +162,7 @@ impl Core {
     ) -> Result<Attempt<ProposeResponse>, ProposeError> {
         let Some(member) = self.member(leader) else {
             return Ok(Attempt::Retry(format!(
-                "server {leader} is not in the membership"
+                "the leader (server {leader}) is not in this server's member list"
             )));
         };
         let message = payload(&ProposeMessage {

@@ -1,7 +1,7 @@
-//! Cache for data that is read while handling many writes but rarely changes, such as a namespace and its quotas.
+//! Cache for data that many write requests need to read but that rarely changes, such as a namespace and its quotas.
 //!
-//! A cache entry is never older than the store. Before each write, the state machine announces the keys that it will
-//! change, and results that were read before the announcement are dropped.
+//! A cache entry is never older than the data in this replica's store. Before each write, the state machine tells the
+//! cache which keys will change, and the cache drops the results that were read earlier for those keys.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -14,8 +14,8 @@ use crate::rocks::locked;
 /// Largest reply that is cached. For a larger reply, processing its content costs more than reading it from the store,
 /// so caching gains little.
 const MAX_REPLY_BYTES: usize = 16 << 10;
-/// Total size of the cache, enough for a thousand namespaces. When it is exceeded, the cache is cleared and refills
-/// with the entries in use.
+/// Size limit of the cache, enough for a thousand namespaces. When the limit is exceeded, the cache is cleared, and it
+/// then refills with the entries that are still in use.
 const MAX_TOTAL_BYTES: usize = 2 << 20;
 /// Estimated memory overhead of each reply and of each key in it.
 const OVERHEAD_BYTES: usize = 128;
@@ -79,8 +79,8 @@ impl ReadCache {
         Ok(reply)
     }
 
-    /// Invalidates the entries for these keys. Call it before the write that changes them and advances the store to
-    /// `revision`.
+    /// Invalidates the cache entries for `keys`. Call this method before the write that changes the keys and advances
+    /// the store to `revision`.
     pub fn invalidate<'a>(&self, revision: Revision, keys: impl Iterator<Item = &'a [u8]>) {
         let mut entries = locked(&self.0);
         entries.announced = revision;

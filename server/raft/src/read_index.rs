@@ -1,7 +1,7 @@
 //! ReadIndex batching: concurrent linearizable reads share one confirmation of leadership.
 //!
-//! A read may use any confirmation that started after the read arrived. All reads that arrive while a confirmation is
-//! in flight therefore wait for the next one together.
+//! A read may use only a confirmation that started after the read arrived. All reads that arrive while a confirmation
+//! is in flight therefore wait together for the next confirmation.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard};

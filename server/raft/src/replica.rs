@@ -58,7 +58,7 @@ pub struct ReplicaConfig {
     pub storage: Storage,
     pub dial: Arc<dyn Dial>,
     pub timing: Timing,
-    /// If set, this function reports the free disk space instead of the storage engine.
+    /// If set, the free disk space is obtained from this function instead of from the storage engine.
     pub free_space: Option<FreeSpace>,
     /// The cluster ID, if known. Stores and peers of another cluster are rejected.
     pub cluster: Option<String>,
@@ -125,7 +125,7 @@ fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
         max_in_snapshot_log_to_keep: timing.keep_entries,
         // A follower is sent a snapshot only when the entries that it needs have been purged.
         replication_lag_threshold: u64::MAX / 2,
-        // Purge in batches, because range deletions are cheaper for the store.
+        // Purge entries in batches, because one range deletion is cheaper for the store than many individual deletions.
         purge_batch_size: (timing.snapshot_entries / 4).clamp(1, 256),
         ..Config::default()
     };
@@ -376,8 +376,8 @@ impl Replica {
         self.core.cluster_version()
     }
 
-    /// Finalizes the highest supported cluster version in a new, empty single-server cluster, which has no older
-    /// release to roll back to. Returns false if the call must be retried.
+    /// Finalizes the highest supported cluster version in a new, empty single-server cluster. Such a cluster never
+    /// needs to roll back to an older release. Returns false if the call must be retried.
     pub fn start_at_max_cluster_version(&self) -> BoxFuture<'_, bool> {
         Box::pin(self.core.start_at_max_cluster_version())
     }
@@ -417,8 +417,8 @@ impl Replica {
         Box::pin(self.core.initialize(members))
     }
 
-    /// Adds a learner, which receives the log but does not vote. The server must have an unused ID and an empty store.
-    /// If it is already a member, its address is updated.
+    /// Adds a learner, which receives the log but does not vote. A new server must have an unused ID and an empty
+    /// store. If the server is already a member, this call updates the server's address.
     pub fn add_learner(
         &self,
         id: u64,
@@ -460,8 +460,8 @@ impl Replica {
     /// Waits until the replica stops working because its storage has failed, and returns the reason.
     pub fn failed(&self) -> BoxFuture<'_, String> {
         Box::pin(async move {
-            // The full metrics contain the failure reason, but change with every heartbeat, so watching them would
-            // cause constant wakeups. Watch the server metrics instead: they rarely change, and their channel is closed
+            // The full metrics contain the failure reason, but they change with every heartbeat, so watching them would
+            // cause constant wakeups. Watch the server metrics instead, which rarely change and whose channel is closed
             // when Raft stops.
             let mut server_metrics = self.core.raft.server_metrics();
             while server_metrics.changed().await.is_ok() {

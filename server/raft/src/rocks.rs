@@ -47,8 +47,9 @@ const META: &str = "meta";
 const STATE_FAMILY_KEY: &[u8] = b"state_family";
 const STATE_PREFIX: &str = "state-";
 /// The name prefix of an empty column family that stops Trireme's first release from opening a store with a newer
-/// cluster version. That release does not read [`StoreMetadata`]. However, it fails to open a column family with an
-/// unknown comparator and prints the comparator's name, so the name is used to report the store's cluster version.
+/// cluster version. The first release does not read [`StoreMetadata`]. However, it fails to open a column family that
+/// has an unknown comparator, and prints the comparator's name in the error. The comparator's name therefore states the
+/// store's cluster version.
 const VERSION_FAMILY_PREFIX: &str = "level-";
 
 /// Minimum free disk space required to open a store.
@@ -376,7 +377,8 @@ fn choose_state_family(
     Ok(chosen)
 }
 
-/// Returns the column that a column family stores. Any other name is a current or replaced state column family.
+/// Returns the column that a column family stores. Any name other than `LOG` and `META` belongs to the current state
+/// column family or to a replaced state column family.
 fn column_of(family: &str) -> Column {
     match family {
         LOG => Column::Log,
@@ -478,7 +480,8 @@ impl Inner {
         to_io_error(error)
     }
 
-    /// Returns the number of the last group commit in the database; 0 if only earlier releases have written to it.
+    /// Returns the number of the last group commit in the database, or 0 if the database has only been written by
+    /// earlier releases.
     fn stored_sync_counter(&self) -> io::Result<u64> {
         let stored = self
             .database

@@ -271,7 +271,7 @@ pub async fn serve_connection<S: PeerStream>(
         // and snapshot streams that are waiting for the disk then cannot exhaust the connection window and block
         // heartbeats and votes.
         .initial_connection_window_size(200 * (4 << 20))
-        // Use large frames, because each frame is a separate write.
+        // Use large HTTP/2 frames, because each frame needs a separate write to the connection.
         .max_frame_size(128 << 10)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
     tokio::select! {

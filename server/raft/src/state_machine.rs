@@ -303,8 +303,9 @@ impl RaftStateMachine<Types> for StateMachine {
     /// Returns the newest snapshot, unless there is a gap between the snapshot's last entry and the start of the log.
     ///
     /// A crash during a snapshot install can leave such a gap: the log already starts after the installed state, but
-    /// the newest snapshot is still the older one. A follower that received the older snapshot would need entries that
-    /// do not exist, and would be sent the same snapshot forever. Returning `None` makes openraft build a new snapshot.
+    /// the newest snapshot on disk still predates the install. A follower that received this outdated snapshot would
+    /// need entries that do not exist, and would be sent the same snapshot forever. Returning `None` makes openraft
+    /// build a new snapshot.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let newest = self.engine.current_checkpoint().map(snapshot).transpose()?;
         let purged = self.log.purged();

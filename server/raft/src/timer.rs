@@ -14,16 +14,16 @@ use crate::timing::HEARTBEAT_MIN_MS;
 /// Interval between timeout checks. It is half of the minimum heartbeat interval, so a heartbeat is due at every second
 /// tick.
 const TICK_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MIN_MS / 2);
-/// A sleep shorter than this is not one of openraft's periodic ticks, and is not rounded up to the tick interval.
-/// openraft sleeps for one microsecond to batch disk completions.
+/// A sleep shorter than this duration is not one of openraft's periodic ticks, and is not rounded up to the tick
+/// interval. For example, openraft sleeps for one microsecond to batch the notifications of completed disk writes.
 const MIN_TICK_SLEEP: Duration = Duration::from_micros(10);
 
 /// Minimum timeout of openraft's RPCs.
 ///
 /// openraft uses the heartbeat interval as the timeout of a heartbeat, and has no separate setting. Without this
-/// minimum, a peer whose round-trip time exceeds that interval could never confirm a read. The minimum also applies to
-/// vote and leader transfer RPCs. It does not delay elections, because the timeouts of those RPCs only determine how
-/// late a response can arrive and still be used.
+/// minimum, a peer whose round-trip time exceeds the heartbeat interval could never confirm the leadership for a
+/// linearizable read. The minimum also applies to vote and leader transfer RPCs. The minimum does not delay elections,
+/// because the timeouts of those RPCs only determine how late a response can arrive and still be used.
 const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Tokio's runtime, except for [`sleep_until`](AsyncRuntime::sleep_until) and [`timeout`](AsyncRuntime::timeout).

@@ -12,9 +12,9 @@ pub const HEARTBEAT_MIN_MS: u64 = 70;
 pub struct Timing {
     /// Heartbeat interval. Must be at least [`HEARTBEAT_MIN_MS`].
     pub heartbeat_ms: u64,
-    /// Lower and upper bounds of the randomized election timeout. Followers first wait for the leader lease, which
-    /// equals the upper bound, and then for the election timeout. A dead leader is therefore replaced after about the
-    /// sum of the two bounds.
+    /// Lower and upper bounds of the randomized election timeout. A follower first waits for the leader lease to
+    /// expire, and then for the election timeout. The lease duration equals the upper bound. A dead leader is therefore
+    /// replaced after about the sum of the two bounds.
     pub election_min_ms: u64,
     pub election_max_ms: u64,
     /// How long a proposal waits for a leader, and then for its outcome.
@@ -29,10 +29,11 @@ pub struct Timing {
     pub progress_ms: u64,
     /// Number of entries after which a snapshot is taken and the log before it is purged.
     pub snapshot_entries: u64,
-    /// Number of entries retained before the snapshot, so that a briefly unavailable follower does not need a snapshot.
+    /// Number of entries that are kept in the log although a snapshot covers them. A follower that was briefly
+    /// unavailable can then catch up from the log and does not need a snapshot.
     pub keep_entries: u64,
     /// Size limit of the retained log in bytes, regardless of the number of entries. A snapshot is taken whenever the
-    /// log grows by half of this.
+    /// log grows by half of this limit.
     pub log_bytes: u64,
     /// The rollback window of an upgrade. A higher [cluster version](trireme_state::cluster_version) is finalized once
     /// all members have supported it for this long.
@@ -95,7 +96,7 @@ impl Timing {
         Duration::from_millis(self.propose_ms)
     }
 
-    /// Returns an upper bound on how long a leader can be unresponsive before another is elected.
+    /// Returns an upper bound on how long a leader can be unresponsive before a new leader is elected.
     pub(crate) fn election(&self) -> Duration {
         Duration::from_millis(2 * self.election_max_ms)
     }

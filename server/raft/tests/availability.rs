@@ -34,8 +34,8 @@ async fn reads_and_writes_resume_after_a_pause_on_slow_links() {
     for (round_trip_ms, pause_ms) in [(44, 150), (100, 150), (44, 700)] {
         link.set_round_trip(Duration::from_millis(round_trip_ms));
         link.pause(Duration::from_millis(pause_ms)).await;
-        // Read before writing. A replicated write would also confirm the leadership, and would hide the failure if
-        // heartbeats alone could not confirm it.
+        // Read before writing, to check that heartbeats alone can confirm the leadership. A replicated write would also
+        // confirm the leadership, and would therefore hide a heartbeat failure.
         for id in 1..=3 {
             let read = fleet.at(id).read_barrier().await;
             read.unwrap_or_else(|error| panic!("{round_trip_ms} ms, server {id}: {error}"));

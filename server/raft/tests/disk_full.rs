@@ -86,7 +86,8 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
             .unwrap();
     }
 
-    // One follower is full: the others continue, and the follower neither crashes nor writes.
+    // One follower's disk is full. The other servers keep working, and that follower neither crashes nor writes new
+    // entries.
     let leader = fleet.leader().await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let other = 6 - leader - follower;
@@ -125,7 +126,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     forwarded.unwrap();
     let took = start.elapsed();
     assert!(took < Duration::from_millis(READ_MS), "{took:?}");
-    // Two of three servers are full, so no quorum can store a write.
+    // Two of the three servers have full disks, so no quorum can store a write.
     fill(&fleet.path(other), CRITICAL_FREE_BYTES);
     wait_until(
         fleet.at(other),
@@ -137,8 +138,9 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
         loop {
             match fleet.at(leader).propose(put("/refused", "1")).await {
                 Err(ProposeError::DiskFull(reason)) => return reason,
-                // The leader learns of the follower's full disk with the next heartbeat. A proposal that it accepts
-                // before then cannot be committed until space is freed, so the proposal's outcome is unknown.
+                // The leader learns of the follower's full disk with the next heartbeat. A proposal that the leader
+                // accepts before that heartbeat cannot be committed until space is freed, so the proposal's outcome is
+                // unknown.
                 Err(ProposeError::Unknown(_)) => {}
                 Err(error) => panic!("{error}"),
                 Ok(_) => tokio::time::sleep(Duration::from_millis(10)).await,
@@ -175,7 +177,8 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
         assert_eq!(value(fleet.at(at), "/k7").unwrap(), vec![b'y'; 10_000]);
     }
 
-    // The followers have space again but the leader does not. Leadership is transferred without failing writes.
+    // The followers have disk space again but the leader does not. Leadership is transferred, and no write fails during
+    // the transfer.
     std::fs::remove_file(fleet.path(follower).join("ballast")).unwrap();
     let has_space = |status: &ReplicaStatus| !status.disk_full;
     wait_until(fleet.at(follower), "the follower has free space", has_space).await;

@@ -73,7 +73,7 @@ fn crashed_after(count: usize, bytes: usize) -> Image {
     let store = TempDir::new().unwrap();
     let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
     for number in 0..count {
-        // The meta column is rarely flushed, so its first write keeps the oldest WAL in use.
+        // The meta column is rarely flushed, so one early write to that column keeps the oldest WAL file in use.
         let column = if number == 0 {
             Column::Meta
         } else {

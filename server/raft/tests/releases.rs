@@ -191,7 +191,7 @@ async fn mixed_release_cluster_works_until_the_version_is_finalized() {
     let rejected = cluster.start(NAMES[0], &first).await.unwrap_err();
     assert!(rejected.to_string().contains("newer release"), "{rejected}");
 
-    // Repeat with the next release and its new command.
+    // Repeat the upgrade with the next release, and test the command that the next release adds.
     let next = timing(Release::Next, 0);
     cluster.start(NAMES[0], &next).await.unwrap();
     for name in &NAMES[1..] {

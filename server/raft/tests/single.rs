@@ -141,7 +141,8 @@ async fn overwritten_values_free_their_disk_space() {
     let revision = fleet.at(1).revision();
     let compact = Command::Compact { revision };
     fleet.at(1).propose(compact).await.unwrap();
-    // Only buffers being flushed and the newest log entries remain, so the size does not grow with the amount written.
+    // Only the write buffers that are being flushed and the newest log entries remain, so the store's size does not
+    // grow with the amount written.
     let freed = async {
         while size(&fleet.path(1)) > WRITTEN / 2 {
             let more = put("/more", large.clone());

@@ -57,7 +57,7 @@ async fn the_leader_dies_and_nothing_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_is_reachable_at_its_new_address() {
     let mut fleet = Fleet::of_three(Timing::default()).await;
-    // Move each server in turn, while it is the leader.
+    // Move each server to a new address in turn, while that server is the leader.
     for _ in 0..3 {
         let moving = fleet.leader().await;
         fleet.kill(moving).await;
@@ -190,7 +190,10 @@ async fn members_are_added_and_removed() {
     assert_eq!(value(fleet.at(4), "/a").unwrap(), "2");
     assert!(!fleet.at(4).status().members.contains_key(&other));
     let error = fleet.at(now).remove(99).await.unwrap_err();
-    assert!(error.to_string().contains("99 is not a member"), "{error}");
+    assert!(
+        error.to_string().contains("99 is not a cluster member"),
+        "{error}"
+    );
     // Request a change while there is no leader.
     fleet.kill(now).await;
     let (left, _) = fleet
@@ -282,8 +285,8 @@ async fn a_watch_has_no_gaps_or_duplicates() {
         } else {
             format!("/w{n}")
         };
-        // Expect no error here. Retrying is not an option, because a create can only be retried after an error that
-        // guarantees that it was not applied.
+        // Treat any error as a test failure instead of retrying. A create can be retried safely only after an error
+        // that guarantees that the create was not applied.
         let reply = fleet.at(b).propose(create(key, "v")).await;
         let reply = match reply {
             Ok(reply) => txn(reply),

@@ -15,7 +15,7 @@ use crate::view::{Mutation, Overlay, StateError, View};
 
 /// Maximum number of comparisons in a transaction, and maximum number of operations in each of its branches. The limit
 /// comfortably exceeds the number of pods that the scheduler binds at once, and is small enough that one command cannot
-/// stall the log.
+/// block the application of later log entries for long.
 pub const MAX_TXN_OPERATIONS: usize = 4096;
 
 /// Maximum key size. The longest Kubernetes key is below 1 KiB (a name and a namespace of 253 bytes each).
@@ -100,7 +100,7 @@ impl<'v> Transition<'v> {
         if revision > self.meta.revision {
             let newest = self.meta.revision;
             return Ok(rejected(format!(
-                "cannot compact at revision {revision}: the store is at {newest}"
+                "cannot compact at revision {revision}: the latest revision is {newest}"
             )));
         }
         self.meta.compacted = self.meta.compacted.max(revision);

@@ -13,7 +13,7 @@ pub type Revision = u64;
 pub enum Command {
     /// Evaluates the comparisons, then runs one of two lists of operations atomically, at one revision.
     Txn(Txn),
-    /// Discards the old versions of keys that can only be read at revisions before `revision`.
+    /// Discards each old version of a key if that version is visible only at revisions before `revision`.
     Compact { revision: Revision },
     /// Finalizes a [cluster version](crate::cluster_version) that all members support, after which the commands of that
     /// version may be proposed. The reply is an empty transaction reply, in which `succeeded` is true if the command
@@ -151,7 +151,7 @@ pub enum RangeError {
         requested: Revision,
         oldest: Revision,
     },
-    #[error("revision {requested} is in the future; the store is at {newest}")]
+    #[error("revision {requested} is in the future; the latest revision is {newest}")]
     Future {
         requested: Revision,
         newest: Revision,

@@ -8,8 +8,8 @@ use crate::command::EventKind;
 use crate::layout::{Meta, changes_key, decode_changes, history_key};
 use crate::view::{Overlay, StateError, View};
 
-/// Number of compacted revisions deleted after each transaction. A transaction adds at most one revision, so deleting
-/// two revisions per transaction would be enough to keep up.
+/// Number of compacted revisions whose data is deleted after each transaction. A transaction adds at most one revision,
+/// so any value of two or more deletes revisions faster than they are created.
 pub const SWEEP_REVISIONS: u64 = 8;
 /// Number of revisions deleted by the `Compact` command itself, about 10 ms of work.
 pub const COMPACT_REVISIONS: u64 = 1024;
@@ -25,8 +25,8 @@ pub(crate) fn sweep(
         let changes_at = changes_key(revision);
         if let Some(value) = store.get(&changes_at)? {
             for change in decode_changes(&changes_at, &value)? {
-                // Delete the version that this change replaced. It can only be read at earlier revisions, which are now
-                // compacted.
+                // Delete the version that this change replaced. The replaced version is visible only at earlier
+                // revisions, which are now compacted.
                 if change.replaced > 0 {
                     store.delete(history_key(&change.key, change.replaced));
                 }

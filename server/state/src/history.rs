@@ -22,7 +22,7 @@ pub struct EventPage {
     pub revisions: Vec<RevisionEvents>,
     /// The last revision that was scanned. The next page starts after it.
     pub through: Revision,
-    /// The latest revision of the store. This is the last page if `through` has reached it.
+    /// The latest revision of the store. The page is the last page if `through` has reached this revision.
     pub newest: Revision,
 }
 

@@ -33,7 +33,8 @@ pub struct Meta {
     pub revision: Revision,
     /// Revisions before this one cannot be read.
     pub compacted: Revision,
-    /// History up to this revision has been physically deleted. It trails `compacted`.
+    /// History up to this revision has been physically deleted. Deletion is incremental, so this revision lags behind
+    /// `compacted`.
     pub swept: Revision,
     /// The finalized [cluster version](crate::cluster_version).
     pub cluster_version: ClusterVersion,

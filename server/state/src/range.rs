@@ -124,8 +124,8 @@ fn newest<'a>(view: &'a dyn View, request: &RangeRequest) -> KeyValues<'a> {
     }))
 }
 
-/// Returns the key range as it was at a past revision. Merges the live versions that were written at or before that
-/// revision with the key histories.
+/// Returns the key range as it was at a past revision. The result merges two sources: the live versions that were
+/// written at or before that revision, and the superseded versions in the key histories.
 fn at_revision<'a>(
     view: &'a dyn View,
     request: &RangeRequest,
@@ -146,8 +146,8 @@ fn at_revision<'a>(
             match order {
                 std::cmp::Ordering::Less => return live.next(),
                 std::cmp::Ordering::Equal => {
-                    // The key has both a live version that existed at the requested revision and a history. The live
-                    // version is newer than all of its history, so it wins.
+                    // The key has both a history and a live version that already existed at the requested revision. The
+                    // live version is newer than every version in the history, so return the live version.
                     past.next();
                     return live.next();
                 }

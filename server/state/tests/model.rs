@@ -169,7 +169,7 @@ fn invalid_commands_are_rejected_and_change_nothing() {
     for (command, expected) in [
         (twice, "written twice"),
         (empty, "empty key"),
-        (far, "the store is at 1"),
+        (far, "the latest revision is 1"),
     ] {
         let applied = apply(&view, &command).unwrap();
         assert!(applied.mutations.is_empty() && applied.events.is_empty());

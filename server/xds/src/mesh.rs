@@ -207,11 +207,12 @@ impl Source for MeshSource {
     }
 }
 
-/// Returns true if the principal is authenticated as this workload. If a pod with the workload's name exists, the
-/// principal must be an administrator or have that pod's service account, because the workload's labels are then taken
-/// from the Pod object and not from the client. This also covers a client that connects under a pod name before the pod
-/// exists: if the pod is later created with another service account, the client does not receive that pod's
-/// configuration.
+/// Returns true if the principal is authenticated as this workload.
+///
+/// If a pod with the workload's name exists, the workload's labels are taken from the Pod object and not from the
+/// client. The principal must then be an administrator or have that pod's service account. This check also covers a
+/// client that connects under a pod name before the pod exists. If the pod is later created with another service
+/// account, the client does not receive the pod's configuration.
 fn is_authenticated_as(
     mesh: &Mesh,
     workload: &MeshWorkload,
@@ -364,7 +365,8 @@ impl Generated {
         };
         self.applied = state.generation;
         let affected = affected.unwrap_or_else(|| {
-            // The workload's own pod changed, or the stream is too far behind: reload its labels and locality.
+            // The workload's own pod changed, or the stream is too far behind. Reload the workload's labels and
+            // locality.
             if let Ok(workload) = state.mesh.workload(node)
                 && is_authenticated_as(&state.mesh, &workload, principal)
             {
@@ -479,8 +481,8 @@ impl WorkloadView<'_> {
 fn resource_of(kind: Kind, resource: trireme_mesh::Resource) -> Resource {
     let name: Arc<str> = resource.name.into();
     Resource {
-        // A cluster's EDS resource has the same name as the cluster. Setting the name is harmless for a cluster that
-        // does not use EDS, because clients never subscribe to that resource.
+        // A cluster's EDS resource has the same name as the cluster. Setting `endpoints` is harmless for a cluster that
+        // does not use EDS, because clients never subscribe to the endpoints of such a cluster.
         endpoints: (kind == Kind::Cluster).then(|| name.clone()),
         name,
         version: resource.version,

@@ -196,8 +196,8 @@ struct OpenStream<W: Wire> {
 }
 
 impl<W: Wire> OpenStream<W> {
-    /// Returns the next response. It is generated only when the transport polls for one, so no work is done for a
-    /// client that is not reading.
+    /// Returns the next response. A response is generated only when the transport polls the stream, so no work is done
+    /// for a client that is not reading.
     async fn step(mut self) -> Option<(Result<W::Response, Status>, Self)> {
         if self.ended {
             return None;

@@ -1,5 +1,5 @@
 //! The xDS protocol state machine for one stream, without I/O. It turns requests into responses, and orders the
-//! responses so that no resource refers to another resource that the client does not have yet.
+//! responses so that the client receives each resource before any resource that refers to it.
 
 use std::sync::Arc;
 
@@ -32,7 +32,9 @@ impl Protocol {
 /// A protocol error that closes the stream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
-    #[error("subscribed to {count} {kind} resource names, but the limit per stream is {MAX_NAMES}")]
+    #[error(
+        "the client subscribed to {count} {kind} resource names, but the limit per stream is {MAX_NAMES}"
+    )]
     TooManyNames { kind: Kind, count: usize },
     #[error("nonce {0:?} was not issued by this server")]
     Nonce(String),
@@ -60,8 +62,8 @@ pub struct Session {
     secrets: Subscription,
     last_nonce: u64,
     /// Listeners and routes are held back until the client has acknowledged the cluster responses up to this nonce. A
-    /// later cluster response delays listeners and routes only if it adds new clusters. Otherwise, constantly changing
-    /// clusters could delay them forever.
+    /// later cluster response delays listeners and routes only if that response adds new clusters. Without this rule,
+    /// constantly changing clusters could delay listeners and routes forever.
     barrier: Option<u64>,
     /// True if the client reported clusters that it has from an earlier stream.
     resumed: bool,
@@ -139,8 +141,8 @@ impl Session {
         subscription.check()
     }
 
-    /// Returns the next response that moves the client towards `view`, or `None` if it is up to date or must
-    /// acknowledge an earlier response first.
+    /// Returns the next response that brings the client's configuration closer to `view`. Returns `None` if the client
+    /// is up to date, or if the client must acknowledge an earlier response first.
     pub fn next(&mut self, view: &mut dyn View) -> Option<Response> {
         let mut held_back = false;
         for kind in Kind::ALL {
@@ -219,8 +221,8 @@ impl Session {
 
     /// Returns true if listeners and routes must be held back. They are held back while they might refer to a cluster
     /// that the client has not acknowledged, or to a cluster whose requested endpoints have not been sent. A client
-    /// subscribes to a cluster's endpoints before it acknowledges the cluster, so the requested endpoints are known by
-    /// then.
+    /// subscribes to a cluster's endpoints before it acknowledges the cluster, so the server knows the requested
+    /// endpoints by the time the cluster is acknowledged.
     fn must_wait(&mut self, view: &mut dyn View) -> bool {
         if !self.clusters.wildcard {
             // A client that subscribes to clusters by name learns those names from its routes, so its routes must not
@@ -314,7 +316,10 @@ fn nonce(text: &str) -> Result<u64, SessionError> {
 
 fn nack_message(status: &rpc::Status) -> String {
     if status.message.is_empty() {
-        format!("rejected with code {} and no message", status.code)
+        format!(
+            "the client rejected the configuration with code {} and no message",
+            status.code
+        )
     } else {
         status.message.clone()
     }

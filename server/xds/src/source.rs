@@ -105,8 +105,8 @@ pub trait Source: Send + Sync + 'static {
 pub trait Workload: Send + Sync + 'static {
     /// Returns a receiver that is notified whenever the view from [`Workload::with_view`] may have changed.
     fn changes(&self) -> watch::Receiver<u64>;
-    /// Calls a function with a consistent view of the workload's desired configuration. A stream calls this when it is
-    /// ready to send, not for every change.
+    /// Calls a function with a consistent view of the workload's desired configuration. A stream calls this method when
+    /// the stream is ready to send a response, and not on every change.
     fn with_view(&self, visit: &mut dyn FnMut(&mut dyn View));
     /// Returns the lifetime of the certificate that was issued over this stream, if any.
     fn certificate_lifetime(&self) -> Option<std::time::Duration> {
@@ -116,9 +116,9 @@ pub trait Workload: Send + Sync + 'static {
     fn renew(&self, _request: &str) {}
 }
 
-/// Maximum number of changed names retained per resource type. A stream that falls further behind compares all of its
-/// subscribed resources instead. 4,096 names take 64 KB of pointers. Under heavy churn, that many changes occur in
-/// about one second.
+/// Maximum number of changed names retained per resource type. A stream that falls behind by more changes than this
+/// compares all of its subscribed resources instead of only the changed ones. The pointers to 4,096 names take 64 KB.
+/// Under heavy churn, 4,096 changes occur in about one second.
 const MAX_RETAINED_CHANGES: usize = 4096;
 
 /// A bounded log of recently changed resource names.

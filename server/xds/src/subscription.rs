@@ -62,13 +62,13 @@ pub(crate) struct Subscription {
     kind: Kind,
     pub requested: bool,
     pub wildcard: bool,
-    /// True once the client has subscribed to any resource by name. From then on, an empty list means no resources
-    /// instead of a wildcard.
+    /// True once the client has subscribed to any resource by name. From then on, an empty list of names subscribes to
+    /// nothing, and is no longer treated as a wildcard subscription.
     has_named_resources: bool,
     names: BTreeSet<Arc<str>>,
     client_resources: BTreeMap<Arc<str>, ClientResource>,
-    /// Names of resources to send even if the client already has them. A name is added when the client requests it, or,
-    /// for endpoints, when their cluster changes.
+    /// The names of the resources to send even if the client already has them. A name is added when the client requests
+    /// the resource. The name of an endpoint resource is also added when the corresponding cluster changes.
     due: BTreeSet<Arc<str>>,
     /// True if a response must be sent even if it is empty.
     pub response_due: bool,
@@ -139,8 +139,8 @@ impl Subscription {
         if self.stale {
             self.drop_unsubscribed();
         }
-        // For clusters and listeners, send a response even if it is empty, because the response is how the client
-        // learns that a requested resource does not exist.
+        // For clusters and listeners, send a response even if it is empty. The client learns that a requested resource
+        // does not exist only by receiving a response without that resource.
         self.response_due |= self.kind.is_complete() && (first || added);
     }
 
@@ -410,8 +410,8 @@ impl Subscription {
         });
     }
 
-    /// Records that requested resources do not exist, without sending a response. The state-of-the-world protocol has
-    /// no way to report that these resources are missing.
+    /// Records that requested resources do not exist, without sending a response. For types other than clusters and
+    /// listeners, the state-of-the-world protocol has no way to report a missing resource.
     pub fn mark_absent(&mut self, change: &Change) {
         for name in &change.removed {
             if self.names.contains(name) {

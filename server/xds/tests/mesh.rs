@@ -1,5 +1,5 @@
-//! Tests for [`MeshSource`]: after any sequence of object changes, both protocols bring a client to the configuration
-//! of a freshly built mesh, and the proxy's parser accepts it.
+//! Tests for [`MeshSource`]. After any sequence of object changes, a client of either protocol variant must have the
+//! same configuration that a freshly built mesh generates, and the proxy's parser must accept that configuration.
 
 #[allow(dead_code)]
 mod client;

@@ -413,7 +413,7 @@ fn supports_explicit_and_legacy_wildcards() {
     assert!(world.next(&mut session).is_none());
     world.set_cluster("b", 7);
     assert!(world.next(&mut session).is_none());
-    // An explicit `*` works together with a name that does not exist.
+    // An explicit `*` subscription also works when it is combined with the name of a resource that does not exist.
     session
         .on_request(&request(&["*", "absent"], sent.nonce))
         .expect("the request should be valid");

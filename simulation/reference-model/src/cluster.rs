@@ -57,8 +57,9 @@ pub struct World {
     timers: BTreeMap<(usize, ObjectKey), Timestamp>,
     schedule_due: bool,
     schedule_at: Option<Timestamp>,
-    /// The scheduler is blocked until the view has reached this revision, so that it sees its own writes. Bindings need
-    /// no such wait, because they are recorded in the view immediately as assumed pods.
+    /// The scheduler is blocked until the view has reached this revision, so that the scheduler sees its own writes.
+    /// The scheduler does not wait for its pod bindings, because each binding is recorded in the view immediately as an
+    /// assumed pod.
     schedule_after: u64,
     pub events: Vec<(String, String)>,
     pub writes: u64,
@@ -67,8 +68,8 @@ pub struct World {
     /// The nodes whose agents are running and connected.
     pub alive: BTreeSet<String>,
     pub pods_get_ready: bool,
-    /// Per-mille rates of watch faults. A lost watch drops its pending events and relists the kind. A repeated event is
-    /// delivered twice.
+    /// Per-mille rates of watch faults. When a watch is lost, its pending events are dropped and the kind is relisted.
+    /// When an event is repeated, it is delivered twice.
     pub lost_per_mille: u64,
     pub repeated_per_mille: u64,
     /// Per-mille rate at which several changes to an object are coalesced into one event.
@@ -94,7 +95,7 @@ pub struct World {
     pub log: Vec<(&'static str, String)>,
     /// Number of writes by each controller.
     pub writes_by_controller: BTreeMap<&'static str, u64>,
-    /// If the API rejected a write of the last plan as forbidden, the reason.
+    /// The rejection message, if the API rejected a write of the last plan as forbidden.
     forbidden: Option<String>,
     /// The simulated time of the last node heartbeat.
     last_heartbeat: Timestamp,
@@ -345,9 +346,10 @@ impl World {
         }
     }
 
-    /// Returns true if there is a legitimate reason why an intent's write had no effect. One reason is a stale view:
-    /// another client has already deleted the object or written the same status. The other reason is that the API
-    /// server has recalculated a quota's usage.
+    /// Returns true if there is a legitimate reason why an intent's write had no effect. There are two such reasons:
+    ///
+    /// - The view was stale: another client has already deleted the object or written the same status.
+    /// - The API server has recalculated a quota's usage.
     fn is_superseded(&self, intent: &Intent) -> bool {
         match &intent.action {
             Action::Delete {

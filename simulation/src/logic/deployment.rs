@@ -115,7 +115,8 @@ pub fn node_drain(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Returns a workload in which high-priority pods preempt the pods that have no disruption budget.
+/// Returns a workload in which high-priority pods preempt other pods. The preempted pods are those that no
+/// PodDisruptionBudget protects.
 pub fn preemption(random: &mut ChaCha8Rng) -> Workload {
     let objects = vec![
         deployment("guarded", 2, "1"),

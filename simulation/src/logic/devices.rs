@@ -13,8 +13,8 @@ use super::drive::{Pause, Workload, invariant};
 use super::observe;
 
 const APP: &str = "train";
-/// Capacity of the `link` device that the claims on a node share. The capacity is lower than the number of `card`
-/// devices on the node.
+/// Capacity of a node's `link` device, which is shared by the claims on that node. The capacity is lower than the
+/// number of `card` devices on the node.
 const LANES: u64 = 2;
 
 fn object(kind: &str, name: &str, spec: Value) -> Value {

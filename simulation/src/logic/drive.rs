@@ -1,6 +1,6 @@
-//! Runs a workload under fault injection. The same actions are repeated with a leader crash after different writes,
-//! with watches that lag, drop, coalesce and repeat events, and with late writes. Every run must reach the same final
-//! state, and then write nothing.
+//! Runs a workload under fault injection. The workload is run several times, each time with a leader crash after a
+//! different write. The other injected faults are late writes and watches that lag, drop, coalesce and repeat events.
+//! Every run must reach the same final state, and the controllers must then stop writing.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -39,7 +39,7 @@ pub fn invariant(
 /// How long to wait after an action before performing the next one.
 #[derive(Clone, Copy, Debug)]
 pub struct Pause {
-    /// Number of simulation steps, which are taken by the controllers, watches and nodes.
+    /// Number of simulation steps. A step is one action of a controller, a watch or a node.
     pub steps: u64,
     /// Simulated seconds. The cluster settles before time advances.
     pub seconds: i64,
@@ -69,8 +69,8 @@ pub struct Workload {
     pub actions: Vec<(UserAction, Pause)>,
     /// Time allowed for the cluster to converge after the last action.
     pub convergence_s: i64,
-    /// If true, the writes of a crashed leader may arrive after the next leader has taken over. The writes of both
-    /// leaders together can then briefly make more pods unavailable than either leader intended.
+    /// If true, the writes of a crashed leader may arrive after the next leader has taken over. The combined writes of
+    /// the two leaders can then briefly make more pods unavailable than either leader intended.
     pub late_writes: bool,
     pub invariant: Box<dyn Fn() -> Invariant>,
     /// Returns a description of the final state, or an error if it is not the expected one.

@@ -14,7 +14,8 @@ use trireme_reference_model::cluster::{Machines, World};
 use super::Results;
 use super::action::{CORES, UserAction, add_node};
 
-/// Number of reconciles on up-to-date objects after which all statuses must be correct.
+/// Maximum number of reconciles that may be needed, once the controller sees up-to-date objects, to make all Ingress
+/// statuses correct.
 const MAX_RECONCILES: u32 = 4;
 
 fn ingress(name: &str, class: Option<&str>) -> UserAction {

@@ -58,7 +58,8 @@ fn workload(name: &'static str, job: Value, task: Task) -> Workload {
     }
 }
 
-/// Describes the outcome of the Job. Fails unless it has finished and every succeeded pod is counted.
+/// Describes the outcome of the Job. Returns an error unless the Job has finished and its status counts every pod that
+/// succeeded.
 fn outcome(world: &World) -> Result<String, String> {
     let job = world.get(kinds::JOB, "default", JOB);
     let job = job.ok_or_else(|| "the Job does not exist".to_owned())?;

@@ -260,7 +260,7 @@ pub fn resources(random: &mut ChaCha8Rng) -> Workload {
 
 /// Returns a workload with objects that expire after an hour:
 ///
-/// - an Event, whose hour starts at its second occurrence
+/// - an Event, which expires an hour after its second occurrence
 /// - a CertificateSigningRequest, which is signed before it expires
 /// - a bootstrap token and its signature
 pub fn expiring(random: &mut ChaCha8Rng) -> Workload {

@@ -11,7 +11,8 @@ use trireme_reference_model::cluster::invariants::addresses_are_unique;
 use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
 
-/// The LoadBalancer Services. The first two are deleted, so that others receive their IPs.
+/// The names of the LoadBalancer Services. The first two Services are deleted during the run, so that their IPs are
+/// reassigned to other Services.
 const LOAD_BALANCERS: [&str; 6] = ["first", "second", "third", "fourth", "fifth", "sixth"];
 
 fn service(name: &str, spec: Value) -> Value {

@@ -140,7 +140,7 @@ pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
             return Ok(());
         };
         let partition = observe::number(set, "/spec/updateStrategy/rollingUpdate/partition");
-        // No pod may be replaced before the first change.
+        // No pod may be replaced before the StatefulSet's spec is first changed.
         let is_new = observe::number(set, "/metadata/generation") > 1;
         let unchanged_count = if is_new { partition } else { replicas };
         unchanged_below_partition(start + unchanged_count, before, &now)
@@ -155,8 +155,8 @@ pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Returns a workload in which one node is partitioned and reconnected, and another is powered off and taken out of
-/// service. A pod that may still be running must not be replaced.
+/// Returns a workload in which one node is partitioned and reconnected, and another node is powered off and taken out
+/// of service. The controller must not replace a pod that may still be running on a lost node.
 pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let policies = ["OrderedReady", "Parallel"];
     let policy = policies[random.random_range(0..policies.len())];

@@ -70,7 +70,7 @@ impl RequestSpec {
     }
 }
 
-/// The outcome of a request, and the route version named in the response.
+/// The outcome of a request, and the route version that the response reports.
 type RequestResult = (RequestOutcome, Option<u64>);
 
 pub async fn run(mut client: Client) -> Exit {

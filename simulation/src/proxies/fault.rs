@@ -163,7 +163,7 @@ impl Faults {
                 self.crash_server(server, now_ms + duration_ms, sim);
             }
             14 => {
-                // Crash all servers. This fault can last longer than any other temporary one.
+                // Crash all servers. This fault can last longer than any other temporary fault.
                 for server in 1..=SERVERS {
                     let more_ms = self.random.random_range(0..=2_000);
                     self.crash_server(server, now_ms + duration_ms + more_ms, sim);

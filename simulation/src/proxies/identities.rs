@@ -1,10 +1,10 @@
 //! mTLS identity simulation: [sidecars](super::sidecar) in a STRICT mesh, with short-lived certificates issued by the
 //! real servers.
 //!
-//! Pods are replaced by pods of other service accounts at the same IPs while their endpoints lag, servers crash, links
-//! are partitioned, and a new CA is introduced. After healing, the old CA is removed, which must not fail any call.
-//! Some runs start in PERMISSIVE mode and switch to STRICT during a rollout, while plaintext clients have open
-//! connections.
+//! During a run, pods are replaced by pods that have the same IP but another service account, and the endpoints are
+//! updated only later. In addition, servers crash, links are partitioned, and a new CA is introduced. After all faults
+//! are healed, the old CA is removed. No call may fail because of this removal. Some runs start in PERMISSIVE mode and
+//! switch to STRICT during a rollout, while plaintext clients have open connections.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -288,9 +288,9 @@ impl World<'_> {
         self.wait_for_writes()
     }
 
-    /// Switches the mTLS mode from PERMISSIVE to STRICT during a rollout. STRICT must be in effect after the proxies
-    /// have had one convergence period without faults. Later rollouts and faults must not cause plaintext to be
-    /// accepted again.
+    /// Switches the mTLS mode from PERMISSIVE to STRICT during a rollout. STRICT must be in effect once the proxies
+    /// have had enough fault-free time for their configuration to converge. Later rollouts and faults must not cause
+    /// plaintext to be accepted again.
     fn switch_to_strict(&mut self) -> Result<()> {
         for slot in 0..SLOTS {
             let address = self.pods.borrow()[slot].address;

@@ -57,7 +57,8 @@ enum EndpointState {
 
 /// A header value that the API accepts, as Istio does, but that a proxy rejects as an unknown format variable.
 const UNKNOWN_FORMAT: &str = "%NOBODY_KNOWS%";
-/// A ring hash size that only the proxies validate. They allow at most eight million entries.
+/// A ring hash size that is too large. Only the proxies validate the size, and they allow at most eight million
+/// entries.
 const OVERSIZED_RING: u64 = 9_000_000;
 
 /// The ways in which an object can be invalid.
@@ -412,7 +413,7 @@ impl Objects {
         }
     }
 
-    /// Writes an invalid configuration. Returns false if one is already in place.
+    /// Writes an invalid configuration. Returns false if an invalid configuration is already in place.
     pub fn make_invalid(&mut self, invalid: Invalid) -> bool {
         if self.invalid.is_some() {
             return false;

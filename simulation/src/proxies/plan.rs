@@ -19,8 +19,8 @@ pub const CONNECT_TIMEOUT_MS: u64 = 200;
 pub const SERVERS: u64 = 3;
 /// Maximum time for which messages between a proxy and an upstream are delayed.
 pub const MAX_HOLD_MS: u64 = 1_000;
-/// Maximum delay of an outlier detection sweep. A sweep can be late because it runs only when the proxy next checks the
-/// clock after the sweep is due.
+/// Maximum delay of an outlier detection sweep. A sweep can be late because it does not run until the proxy checks the
+/// clock and finds that the sweep is due.
 const SWEEP_LATE_MS: u64 = 3;
 
 /// The load balancing policy.

@@ -66,8 +66,9 @@ impl Sampler {
                 end_outage(*id, record);
             }
             let (live, received) = (instance.shared.live(), instance.shared.snapshot());
-            // If a proxy started while the configuration of a cluster was invalid, the proxy has no earlier valid
-            // version of that cluster to keep. A route may then refer to the missing cluster.
+            // A proxy normally keeps the last valid version of a cluster whose configuration is invalid. A proxy that
+            // started while the configuration was invalid has no such version, so a route may refer to a missing
+            // cluster.
             let has_nacked = || instance.shared.control_plane().rejected > 0;
             let dangling = dangling(&live).filter(|name| *name != cluster(MAIN) || !has_nacked());
             for name in CLUSTERS {
@@ -138,8 +139,8 @@ impl Sampler {
             .sum()
     }
 
-    /// Returns the number of times that a cluster's configuration has changed so recently that connections from before
-    /// the change may still be open.
+    /// Returns the number of recent changes to a cluster's configuration. A change counts as recent while connections
+    /// that were opened before the change may still be open.
     fn changes(&mut self, key: (u64, &'static str), state: Option<&Arc<ClusterState>>) -> u32 {
         if let Some(state) = state {
             let first = || (state.config.clone(), Vec::new());
@@ -187,7 +188,7 @@ fn end_outage(proxy: u64, record: &Record) {
     }
 }
 
-/// Returns a cluster that an active route refers to but that is not active itself.
+/// Returns the name of an inactive cluster that an active route refers to, if there is such a cluster.
 fn dangling(live: &LiveConfig) -> Option<String> {
     let snapshot = live.snapshot();
     let exists = |name: &str| snapshot.clusters.contains_key(name);

@@ -44,9 +44,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between certificate checks, and between attempts of a plaintext client.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum remaining lifetime of a one-minute certificate when there are no faults. A proxy should renew its
-/// certificate after half of the lifetime. A server also triggers a renewal by closing the xDS stream after two thirds
-/// of the lifetime, when 20 s remain. The limit is above 20 s, so that the check fails if the proxy renews only at that
-/// later point.
+/// certificate after half of the lifetime. As a fallback, a server triggers a renewal by closing the xDS stream after
+/// two thirds of the lifetime, when 20 s remain. This minimum is above 20 s, so that the check fails if the proxy
+/// relies on the fallback.
 const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(25);
 const PIPE_BYTES: usize = 16 << 10;
 
@@ -113,8 +113,8 @@ pub async fn plaintext_client(pods: Vec<IpAddr>) -> Exit {
             let stream = TcpStream::connect(SocketAddr::new(address, INBOUND_PORT)).await?;
             call(stream, None, ACCOUNTS[0]).await
         };
-        // Ignore the result. If the plaintext request gets through, the application that receives it reports it to the
-        // monitor.
+        // Ignore the result. If the plaintext request reaches an application, that application reports the request to
+        // the monitor.
         let _ = timeout(CALL_TIMEOUT, attempt).await;
         sleep(POLL_INTERVAL).await;
     }
@@ -279,8 +279,8 @@ impl Net for Intercepted {
         }
         Box::pin(async move {
             let (local, other) = tokio::io::duplex(PIPE_BYTES);
-            // The proxy sets a source address only on connections to its own application, which is how these
-            // connections are recognized.
+            // A source address identifies a connection from the proxy to its own application, because the proxy sets a
+            // source address on no other connection.
             if options.source.is_some() {
                 spawn_local(self.pod.clone().serve_application(other));
             } else {

@@ -58,7 +58,7 @@ impl<S: AsyncRead + Unpin> Reader<S> {
         Ok(self.stream.read_buf(&mut self.buffer).await? > 0)
     }
 
-    /// Reads the next message head. Returns `None` if the stream ends before one starts.
+    /// Reads the next message head. Returns `None` if the stream ends before the first byte of a head arrives.
     pub async fn head(&mut self) -> io::Result<Option<Head>> {
         let end = loop {
             if let Some(end) = end_of(&self.buffer) {

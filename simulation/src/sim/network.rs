@@ -54,7 +54,7 @@ pub enum Packet {
     Segment,
     /// A window update, which unblocks a waiting writer.
     WindowUpdate,
-    /// The receiver has closed its end, so the data is not read.
+    /// A TCP reset: the endpoint that the data was sent to has closed the connection, so the data will not be read.
     Reset,
     Syn,
     SynAck {
@@ -66,7 +66,7 @@ pub struct Machine {
     name: String,
     powered: bool,
     due_ns: u64,
-    /// Random tie-breaker among hosts that are due at the same time. The lowest runs first.
+    /// Random tie-breaker among hosts that are due at the same time. The host with the lowest value runs first.
     tie_breaker: u16,
     pub ports: BTreeMap<u16, Port>,
 }

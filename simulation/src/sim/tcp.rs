@@ -34,7 +34,8 @@ struct Pipe {
     /// Send time and arrival time of the latest segment.
     sent_ns: u64,
     arrives_ns: u64,
-    /// No segment in this direction arrives before this time, because a retransmission is pending.
+    /// The earliest time at which a segment in this direction can arrive. A pending retransmission delays all segments
+    /// until this time.
     delayed_ns: u64,
     arrived: VecDeque<Bytes>,
     /// Number of bytes that are sent but not yet read.

@@ -25,7 +25,7 @@ pub struct Options {
     /// Duration of each create measurement, in seconds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Number of rounds per measurement. The result is the median of the rounds, except for CPU time, where it is the
+    /// Number of rounds per measurement. The median of the rounds is reported, except that CPU time is reported as the
     /// mean.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -42,7 +42,7 @@ pub struct Options {
     /// Number of stored objects when memory is measured.
     #[arg(long, default_value_t = 100_000)]
     objects: usize,
-    /// Parent of the data directories. Choose one on the disk to be measured.
+    /// Parent directory of the data directories. Choose a directory on the disk that you want to measure.
     #[arg(long, default_value = "/var/tmp")]
     directory: PathBuf,
     /// Print JSON instead of a table.

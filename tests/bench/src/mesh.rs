@@ -44,8 +44,8 @@ pub struct Options {
     /// Number of endpoint changes to measure at each Service count.
     #[arg(long, default_value_t = 200)]
     endpoint_changes: u32,
-    /// Numbers of Services to measure with, in ascending order. Proxy memory and route changes are measured only with
-    /// the second number in the list.
+    /// Numbers of Services at which to take measurements, in ascending order. Proxy memory and route changes are
+    /// measured only at the second number in the list.
     #[arg(long, value_delimiter = ',', default_value = "100,1000,5000")]
     services: Vec<usize>,
     /// Number of workloads whose certificates are renewed. Renewals are measured with the second value of --services.
@@ -219,8 +219,8 @@ async fn measure_at_scale(
     pods: &mut Pods,
     sidecars: &mut [SidecarProxy],
 ) -> anyhow::Result<Report> {
-    // Measure newly started proxies, so that the result excludes memory that the existing proxies retained while the
-    // number of Services grew.
+    // Measure newly started proxies. The existing proxies may have retained extra memory while the number of Services
+    // grew, which would distort the result.
     let mut fresh = Vec::new();
     for namespace in [objects::NAMESPACE, objects::UNSCOPED_NAMESPACE] {
         let mut sidecar = pods.start(namespace)?;

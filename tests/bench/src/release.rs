@@ -43,7 +43,7 @@ pub struct Options {
     /// Number of stored objects when memory and idle CPU are measured.
     #[arg(long, default_value_t = 100_000)]
     objects: usize,
-    /// Parent of the data directories. Choose one on the disk to be measured.
+    /// Parent directory of the data directories. Choose a directory on the disk that you want to measure.
     #[arg(long, default_value = "/var/tmp")]
     directory: PathBuf,
     /// Print JSON instead of a table.
@@ -151,8 +151,8 @@ async fn idle(options: &Options, sides: &[Load], report: &mut Report) -> anyhow:
             let percent = (after[side] - before[side]) as f64 / 1e7 / seconds;
             let name = format!("idle with {} objects: % of a core", options.objects);
             report.add(&name, RegressionDirection::More, 2, side, percent);
-            // Memory usage depends on which server was the leader. Sort the servers by memory usage, so that the
-            // largest is compared with the largest, and so on.
+            // A server's memory usage depends on whether it was the leader. Sort each binary's servers by memory usage,
+            // so that servers of the same rank are compared: the largest with the largest, and so on.
             let mut resident = sides[side].plane.resident_bytes()?;
             resident.sort_unstable_by(|one, other| other.cmp(one));
             for (bytes, rank) in resident.into_iter().zip(["largest", "second", "third"]) {

@@ -41,7 +41,7 @@ pub struct Options {
     /// Measure only in-process scheduling decisions, without servers.
     #[arg(long)]
     decisions: bool,
-    /// Parent of the data directories. Choose one on the disk to be measured.
+    /// Parent directory of the data directories. Choose a directory on the disk that you want to measure.
     #[arg(long, default_value = "/var/tmp")]
     directory: PathBuf,
     /// Print JSON instead of a table.

@@ -28,14 +28,14 @@ pub struct Options {
     /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Number of rounds for each system and client count. The systems take turns. The results are the median for each
-    /// system, and the median ratio between back-to-back measurements of the two systems.
+    /// Number of rounds for each system and client count. The systems take turns. Two results are reported: the median
+    /// for each system, and the median ratio between back-to-back measurements of the two systems.
     #[arg(long, default_value_t = 7)]
     rounds: usize,
     /// Connect clients to all members instead of only the leader.
     #[arg(long)]
     spread: bool,
-    /// Parent of the data directories. Choose one on the disk to be measured.
+    /// Parent directory of the data directories. Choose a directory on the disk that you want to measure.
     #[arg(long, default_value = ".")]
     directory: PathBuf,
     #[arg(long, default_value = "etcd")]

@@ -124,7 +124,8 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     check_read_lengths(&reads, &acknowledged, &indexes)
 }
 
-/// Checks that every read contains everything that was acknowledged or read before it was invoked.
+/// Checks that every read contains all values that were acknowledged, or returned by another read, before the read was
+/// invoked.
 fn check_read_lengths(
     reads: &[(&Operation, &Vec<u64>)],
     acknowledged: &[(usize, u64)],
@@ -142,8 +143,8 @@ fn check_read_lengths(
     started.sort_unstable();
     let (mut ended, mut acknowledged) = (ended.iter().peekable(), acknowledged.iter().peekable());
     let mut before = 0;
-    // Among the elements that the read must contain, the element with the highest index in the common list. An element
-    // that appears in no read has no index, and is treated as the highest.
+    // Tracks the element that has the highest index in the common list among all elements that the read must contain.
+    // An element that appears in no read has no index, and is treated as having the highest index.
     let mut required: Option<(usize, u64)> = None;
     for (invoked, found) in started {
         while let Some((_, length)) = ended.next_if(|(returned, _)| *returned < invoked) {

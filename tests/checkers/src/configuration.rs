@@ -151,8 +151,8 @@ pub fn check_convergence(
     None
 }
 
-/// Returns a violation for the first request that was not served by a single version of its route that existed at the
-/// time.
+/// Returns a violation for the first request that was served by a mix of route versions, or by a version that did not
+/// exist at the time of the request.
 pub fn check_route_versions(
     versions: &[Version],
     requests: &[Request],

@@ -1,6 +1,6 @@
-//! Checker for the counter workload. A read must return at least the sum of the increments that were acknowledged
-//! before the read was invoked, and at most the sum of the increments that may have taken effect before the read
-//! completed. Reads must be monotonic.
+//! Checker for the counter workload. The value that a read returns has two bounds. The lower bound is the sum of the
+//! increments that were acknowledged before the read was invoked. The upper bound is the sum of the increments that may
+//! have taken effect before the read completed. Reads must also be monotonic.
 
 use crate::history::Outcome;
 

@@ -49,7 +49,8 @@ pub fn one_pod_per_node(by_node: &BTreeMap<String, NodePods>, surge: i64) -> Res
     }
 }
 
-/// Checks a rolling update against its bounds. This holds as long as the nodes and their pods are healthy.
+/// Checks that a rolling update stays within its bounds. The bounds are guaranteed only while the nodes and their pods
+/// are healthy.
 pub fn within_rollout_bounds(
     by_node: &BTreeMap<String, NodePods>,
     bounds: Bounds,

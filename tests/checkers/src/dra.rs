@@ -42,8 +42,8 @@ pub fn not_overallocated(allocations: &[Allocation]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that a pod has allocated devices, all on its node. For a pod that needs devices, this holds from the time it
-/// is bound until it terminates.
+/// Checks that a pod has allocated devices, and that all of them are on the pod's node. For a pod that needs devices,
+/// this property holds from the time the pod is bound until it terminates.
 pub fn devices_on_node(allocations: &[Allocation], pod: &str, node: &str) -> Result<(), Violation> {
     let mut pod_allocations = allocations
         .iter()

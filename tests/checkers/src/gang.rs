@@ -7,8 +7,8 @@ pub struct PartialGang {
     pub least: i64,
 }
 
-/// Checks that the number of bound pods in a group is either zero or at least the group's minimum. This holds whenever
-/// no scheduler plan is partially applied, as long as no pods are deleted.
+/// Checks that the number of bound pods in a group is either zero or at least the group's minimum. This property is
+/// guaranteed only if no pods are deleted, and only while the scheduler is not partway through a set of bindings.
 pub fn all_or_none(placed: i64, least: i64) -> Result<(), PartialGang> {
     if placed > 0 && placed < least {
         return Err(PartialGang { placed, least });

@@ -68,7 +68,8 @@ pub enum Violation {
     Concurrent { running: Vec<String> },
 }
 
-/// Checks a Job against its limits. This holds as long as only the Job controller deletes its pods.
+/// Checks that a Job stays within its limits. The limits are guaranteed only if nothing except the Job controller
+/// deletes the Job's pods.
 pub fn within_limits(progress: &Progress, limits: &Limits) -> Result<(), Violation> {
     let Limits {
         completions,

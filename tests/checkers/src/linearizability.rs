@@ -7,9 +7,10 @@
 //!
 //! An operation with an unknown outcome (an unknown operation) may take effect at any time after its invocation, or
 //! never. The search lets an unknown operation take effect only immediately before a response that cannot be explained
-//! otherwise. No other position needs to be tried. Immediately before a write, its effect would be overwritten without
-//! being observed. Before a response that the current value already explains, it can be postponed. Unknown operations
-//! therefore add no search cost until they are needed.
+//! otherwise. No other position needs to be tried. If the unknown operation took effect immediately before a write, the
+//! write would overwrite the effect before anything observed it. If the current value already explains the next
+//! response, the unknown operation can be postponed. Unknown operations therefore add no search cost until they are
+//! needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +38,7 @@ pub enum Violation {
         total: usize,
         /// The values that the key can have after the longest valid prefixes.
         values: BTreeSet<Value>,
-        /// The operations that would have to come next.
+        /// The operations that could come next in the order, none of which can be explained.
         stuck: Vec<Operation>,
     },
     #[error(
@@ -116,9 +117,9 @@ struct Search {
     classes: Vec<Class>,
     /// The classes, indexed by the value that they write.
     setters: BTreeMap<Value, Vec<u32>>,
-    /// Memoized configurations from which the search failed. If the search failed at a frontier, it also fails at that
-    /// frontier after additional unknown operations have been used up. Only the minimal `Used` sets are therefore kept
-    /// for each frontier.
+    /// Memoized configurations from which the search failed. If the search failed at a frontier, it would also fail at
+    /// the same frontier with more operations of unknown outcome already used, because fewer choices would remain. Only
+    /// the minimal `Used` sets are therefore kept for each frontier.
     failed: BTreeMap<Frontier, Vec<Used>>,
     memoized: usize,
     comparisons_left: usize,
@@ -303,8 +304,8 @@ impl Search {
         next
     }
 
-    /// Linearizes a completed operation. If its response requires unknown operations to take effect first, as few of
-    /// them as possible are used.
+    /// Linearizes a completed operation. If the operation's response can be explained only by first applying operations
+    /// with an unknown outcome, applies as few of those operations as possible.
     fn linearize(
         &self,
         from: &Configuration,
@@ -354,7 +355,7 @@ impl Search {
                     reached(used, new);
                 }
             }
-            // `History::operations` rejects other outcomes of reads.
+            // A read cannot have any other outcome here, because `History::operations` rejects such a history.
             (Action::Read, _) => {}
         }
     }

@@ -51,7 +51,7 @@ pub fn at_most_one(running: &[Running]) -> Result<(), Violation> {
 }
 
 /// Checks that at most one pod is unavailable among the ordinals from `first` to the highest ordinal that exists. This
-/// holds for an ordered StatefulSet as long as only its controller deletes its pods.
+/// property holds for an ordered StatefulSet as long as nothing except the StatefulSet controller deletes the pods.
 pub fn in_order(first: i64, members: &[Member]) -> Result<(), Violation> {
     let Some(last) = members.iter().map(|it| it.index).max() else {
         return Ok(());

@@ -37,7 +37,8 @@ pub enum Violation {
     NotAttached { pod: String, node: String },
 }
 
-/// The claim whose data each volume holds, by UID. An entry remains until the volume is recycled.
+/// Maps each volume's UID to the UID of the claim whose data the volume holds. An entry remains until the volume is
+/// recycled.
 #[derive(Clone, Debug, Default)]
 pub struct Owners(BTreeMap<String, String>);
 

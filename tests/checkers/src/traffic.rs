@@ -44,11 +44,12 @@ pub struct Sample {
     /// Time of the next outlier detection sweep. It does not change until that sweep has run.
     pub next_sweep_ns: u64,
     pub counts: BreakerCounts,
-    /// Number of requests waiting for a connection, including those on a removed earlier instance of this cluster.
+    /// Number of requests that are waiting for a connection. If the cluster was removed and recreated, the number
+    /// includes the requests that still wait on the removed instance.
     pub waiting: u32,
     /// Number of connection pools that may still have connections. Each worker has one pool per host, including removed
     /// hosts. Each recent change of the cluster's configuration adds another full set of pools, because in-flight
-    /// requests finish on their old pool.
+    /// requests finish on the pools from before the change.
     pub pools: u32,
     /// A cluster that a route refers to but that does not exist.
     pub dangling: Option<String>,
@@ -128,7 +129,8 @@ pub struct Bounds {
     /// Maximum interval between outlier detection sweeps, including the tolerance for a late sweep.
     pub sweep_ms: u64,
     pub max_ejection_percent: u64,
-    /// The panic threshold. Below this percentage of healthy hosts, ejected hosts are used too.
+    /// The panic threshold. When the percentage of healthy hosts is below this threshold, the load balancer also
+    /// selects ejected hosts.
     pub panic_percent: u64,
     pub limits: BreakerCounts,
     /// The retry budget as a percentage of active requests. If a budget is configured, `limits.retries` is the minimum
@@ -373,8 +375,8 @@ impl<'a> Timeline<'a> {
                     !tried.contains(name)
                         && samples.iter().all(|sample| self.available(sample, name))
                 });
-                // If an attempt never arrived, its host is unknown and may be one of the hosts that appear untried.
-                // Skip one untried host for each such attempt.
+                // If an attempt never arrived at an upstream, the host of that attempt is unknown, and may be one of
+                // the hosts that appear untried. Skip one untried host for each such attempt.
                 let unseen = (arrival.attempt as usize).saturating_sub(1 + tried.len());
                 if let Some(other) = untried.nth(unseen) {
                     return Err(Violation::SameHost {

@@ -305,7 +305,7 @@ fn ejections_respect_the_maximum_and_end_at_sweeps() {
             ..
         }]
     ));
-    // Removing hosts raises the ejected percentage without a new ejection.
+    // Removing hosts raises the percentage of ejected hosts even though no further host is ejected.
     let fewer = Sample {
         configuration: 1,
         ..sample(1, "ABc", 1)

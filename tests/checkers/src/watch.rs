@@ -153,7 +153,7 @@ fn check_view(
 
 /// Checks a watch against all writes. No event may repeat within a session, but a session that resumes from an earlier
 /// revision receives events again. Events may be skipped only if the watcher lists again. The server may reject a watch
-/// as expired only if its revision is before `compacted`.
+/// as expired only if the watch's revision is before `compacted`.
 pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), Violation> {
     let name = || watcher.name.clone();
     let mut expected: BTreeMap<(u64, &str), &Write> = BTreeMap::new();

@@ -1,5 +1,5 @@
-//! Raw block volumes: attaches a file in the volume as a loop device and bind-mounts it at the path that the node
-//! requests.
+//! Raw block volumes. This module attaches a file in the volume directory to a loop device, and bind-mounts the device
+//! at the path that the node requests.
 
 use std::fs::File;
 use std::io;

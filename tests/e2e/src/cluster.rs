@@ -11,7 +11,8 @@ use tempfile::TempDir;
 use crate::kubectl::Kubectl;
 
 pub struct Cluster {
-    /// The cluster's temporary directory. It must be on a disk-backed file system, because overlay mounts require that.
+    /// The cluster's temporary directory. It must be on a disk-backed file system, because the overlay mounts of
+    /// containers are stored in it and require such a file system.
     scratch: TempDir,
     /// Duration of `trireme up`.
     pub up_took: Duration,
@@ -22,9 +23,9 @@ pub struct Cluster {
     ended: bool,
 }
 
-/// Returns the path of the binary under test: `TRIREME_BINARY` if set, or else `trireme` in `target/PROFILE`. That
-/// directory is found from the path of the running executable, which is either directly in it or, for tests, in its
-/// `deps` subdirectory.
+/// Returns the path of the binary under test: `TRIREME_BINARY` if set, or else `trireme` in `target/PROFILE`. The
+/// `target/PROFILE` directory is derived from the path of the running executable. A regular executable is directly in
+/// that directory, and a test executable is in the `deps` subdirectory.
 pub fn trireme() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_BINARY") {
         return Ok(PathBuf::from(path));
@@ -270,7 +271,7 @@ impl Cluster {
             }
         }
         // Another cluster may already have reused this cluster's ID. Host resources whose names are derived from the ID
-        // then belong to that cluster, so only processes and mounts count as leftovers.
+        // then belong to the other cluster, so only processes and mounts count as leftovers.
         let record = std::fs::read_to_string(format!("/run/trireme/{id}.json"));
         if record.is_ok_and(|record| !record.contains(&data)) {
             leftovers.retain(|it| it.starts_with("process ") || it.starts_with("mount "));

@@ -38,7 +38,8 @@ WantedBy=basic.target
 /// [`in_private_network`](crate::isolation::in_private_network).
 pub struct Rack {
     machines: Vec<Machine>,
-    // Declared last, so that it outlives the machines stored in it.
+    // This field is declared last, so that the directory is removed only after the machines that store their files in
+    // it are dropped.
     scratch: tempfile::TempDir,
 }
 

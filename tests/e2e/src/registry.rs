@@ -100,7 +100,8 @@ impl Registry {
         Ok(path)
     }
 
-    /// Builds and pushes a busybox image with its tag in `/etc/version`. Returns the image reference.
+    /// Builds and pushes a busybox image in which the file `/etc/version` contains the image's tag. Returns the image
+    /// reference.
     pub fn push_busybox(
         &self,
         repository: &str,

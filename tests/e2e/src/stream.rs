@@ -29,7 +29,7 @@ pub struct Acknowledged {
     pub at: Instant,
 }
 
-/// The official Python client, creating and updating ConfigMaps sequentially.
+/// A process that uses the official Kubernetes Python client to create and update ConfigMaps sequentially.
 pub struct Writer {
     child: Child,
     /// Closing stdin stops the writer.

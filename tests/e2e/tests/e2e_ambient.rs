@@ -21,7 +21,8 @@ const NODES: [&str; 2] = ["node-1", "node-2"];
 /// Path of the library in Debian's `libfaketime` package.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-/// A single-pod workload, as name and namespace. Its Deployment, Service and ServiceAccount share the name.
+/// A single-pod workload, identified by its name and namespace. Its Deployment, Service and ServiceAccount all have
+/// that name.
 #[derive(Clone, Copy)]
 struct App(&'static str, &'static str);
 
@@ -273,7 +274,7 @@ fn start(mesh: &Mesh) -> Result<()> {
             "{pod}"
         );
     }
-    // Create this workload well after its NetworkPolicy.
+    // Create this workload well after its NetworkPolicy, so that the policy is already in effect when the pod starts.
     let list =
         json!({"apiVersion": "v1", "kind": "List", "items": manifests(CUT_OFF, "node-1", |_| {})});
     mesh.kubectl.apply(&list.to_string()).map(drop)
@@ -383,7 +384,7 @@ fn killed_agent(mesh: &Mesh) -> Result<()> {
     let args = mesh.cluster.stop_machine("node-2", Signal::SIGKILL)?;
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.kubectl(&format!("label pods -l app=late {LABEL}=ambient"))?;
-    // Until the agent has enrolled the pod, the label alone must not make clients use mTLS.
+    // Until the node agent has enrolled the pod in the mesh, the ambient label alone must not make clients use mTLS.
     mesh.expect_plaintext(CALLER, LATE)?;
     mesh.cluster
         .start_machine("node-2", &e2e::cluster::trireme()?, &args)?;
@@ -562,8 +563,8 @@ fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Re
             Ok(())
         },
     )?;
-    // The proxies' clocks are behind the servers' clocks, so for the proxies the new certificates do not become valid
-    // for another half day.
+    // The proxies' clocks are behind the servers' clocks. From the proxies' point of view, the newly issued
+    // certificates become valid only in half a day, so the call fails.
     mesh.expect_call(CALLER, WEB, "and fails", |it| it.status == 503)
 }
 

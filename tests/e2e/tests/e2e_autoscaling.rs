@@ -114,7 +114,8 @@ fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         ),
         ..admin.with(Credential::Token(token.trim().to_owned()))
     };
-    // Authorization denials are cached, so test the denial on a different endpoint.
+    // Check the denial on a different endpoint from the one that is scraped later. Authorization denials are cached, so
+    // a denial on the same endpoint would persist after the role is granted.
     let denied = agent.send("GET", "/stats/summary", "", b"")?;
     ensure!(denied.code == 403, "{} {}", denied.code, denied.text);
     let role = [

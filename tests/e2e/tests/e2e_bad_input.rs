@@ -1,6 +1,6 @@
-//! End-to-end tests of invalid input. The input is sent through both kubectl versions, or as a raw HTTPS request if
-//! kubectl would not send the request or show the response. Each case must fail with the same code, reason and field as
-//! in Kubernetes, and must not change any object.
+//! End-to-end tests of invalid input. The input is sent through both kubectl versions. If kubectl would not send the
+//! request or would not show the response, the input is sent as a raw HTTPS request instead. Each case must fail with
+//! the same code, reason and field as in Kubernetes, and must not change any object.
 
 #[path = "e2e_bad_input/limits.rs"]
 mod limits;
@@ -196,7 +196,7 @@ fn pod(name: &str, container: &str, rest: &str) -> String {
     )
 }
 
-/// Runs the kubectl cases. The two versions word some client-side errors differently.
+/// Runs the test cases that use kubectl. Some client-side error messages differ between the two kubectl versions.
 fn kubectl_cases(
     table: &mut CaseResults,
     kubectl: &Kubectl,

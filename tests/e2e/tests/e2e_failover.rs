@@ -18,8 +18,8 @@ use trireme_client::{Client, ClientConfig, WatchOptions, v1};
 use trireme_model::kinds::{CONFIG_MAP, LEASE, NODE, POD};
 
 /// Time within which clients must fail over from an isolated server. Failover usually takes about 4 s. The limit is
-/// below 10 s, because after 10 s a node without heartbeats is tainted, and an isolated server closes its watches,
-/// which would force the clients to reconnect anyway.
+/// below 10 s for two reasons. After 10 s, a node without heartbeats is tainted. Also after 10 s, an isolated server
+/// closes its watches, which would force the clients to reconnect even if their own failover did not work.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(9);
 /// Timeout for steps that have no specific deadline, allowing for a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,8 +55,8 @@ fn nodes_stay_ready_under_load_while_each_server_is_isolated() -> Result<()> {
     shut_down(cluster)
 }
 
-/// Stops the cluster. The log directory is removed first, because it also contains the logs of the processes that the
-/// fixture started, and `trireme down` does not delete files that it did not create.
+/// Stops the cluster. The log directory is removed first. It also contains the logs of the processes that the fixture
+/// started, and `trireme down` would leave those logs behind because it did not create them.
 fn shut_down(cluster: Cluster) -> Result<()> {
     std::fs::remove_dir_all(cluster.data().join("logs"))?;
     cluster.down()
@@ -362,7 +362,8 @@ impl<'a> Fixture<'a> {
         self.wait_for_lease_renewal(&server[0], TIMEOUT)
     }
 
-    /// Adds a fourth server, on other ports of the first machine, and removes the three that every client started with.
+    /// Adds a fourth server, which runs on the first server's machine with different ports. Then removes the three
+    /// original servers, which are the servers that every client initially knew.
     fn replace_all_servers(&self) -> Result<()> {
         let first = self.api_address("server-1")?;
         let listen: SocketAddr = TcpListener::bind("127.0.0.1:0")?.local_addr()?;

@@ -242,7 +242,8 @@ fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
         let pid = cluster.pid_of(&leader)?;
         let killed = Instant::now();
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
-        // Measure the outage with a write that is sent immediately and succeeds once the cluster is writable.
+        // Measure the outage with a write that is first sent immediately after the kill, and that succeeds as soon as
+        // the cluster accepts writes again.
         eventually("a write succeeds after the kill", TIMEOUT, || {
             let name = format!("after-{round}");
             let output = kubectl.run(&[
@@ -321,7 +322,8 @@ fn write_until(kubectl: &Kubectl, stop: &AtomicBool) -> Vec<String> {
     acknowledged
 }
 
-/// A Python client watch that resumes across all failures. It must deliver every name exactly once.
+/// A watch that uses the Python client and resumes after every failure. The watch must deliver the name of each created
+/// ConfigMap exactly once.
 struct Watch {
     child: std::process::Child,
     received: Arc<Mutex<Vec<String>>>,

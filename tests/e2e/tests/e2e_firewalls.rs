@@ -12,8 +12,8 @@ use e2e::{Kubectl, Registry, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MACHINES: [(&str, &str); 2] = [("m1", "192.0.2.31"), ("m2", "192.0.2.32")];
-/// Commands that open the ports listed in `docs/reference/ports-and-paths.md` with ufw. `FIREWALLD` opens the node
-/// ports with firewalld.
+/// `UFW` contains the ufw commands that open the ports listed in `docs/reference/ports-and-paths.md`. `FIREWALLD`
+/// contains the firewalld commands that open the ports that a node needs.
 const UFW: &str = "
 for port in 6443/tcp 6444/tcp 10250/tcp 10250/udp 8472/udp; do ufw allow $port; done
 ufw --force enable

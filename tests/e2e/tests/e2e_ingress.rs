@@ -235,7 +235,7 @@ fn check_removed_controller_ingress_is_not_served(
 }
 
 /// Checks that an Ingress in another namespace cannot take over a host name. The other namespace has no matching
-/// Service, so a request that was routed to its Ingress would get status 503.
+/// Service, so a request would get status 503 if it were routed to that namespace's Ingress.
 fn another_namespace_cannot_take_a_host(
     kubectl: &Kubectl,
     expect_response: ExpectResponse<'_>,
@@ -282,9 +282,9 @@ fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
     [&[number << 3 | 2], &length[..], content].concat()
 }
 
-/// Checks that the xDS server sends a TLS private key only to a client with RBAC permission for it. The test client
-/// uses a service account that has no pod, and claims to have the labels that a Gateway selects. It tries both delta
-/// and state-of-the-world xDS.
+/// Checks that the xDS server sends a TLS private key only to a client that has RBAC permission to read the key's
+/// Secret. The test client uses a service account that has no pod, and claims to have the labels that a Gateway
+/// selects. The client tries both delta and state-of-the-world xDS.
 fn xds_sends_a_key_only_with_permission(kubectl: &Kubectl, scratch: &Path) -> Result<()> {
     let gateway = json!({"apiVersion": "networking.istio.io/v1", "kind": "Gateway", "metadata": {"name": "external"},
         "spec": {"selector": {"app": "external"}, "servers": [{"hosts": [SHOP],

@@ -154,8 +154,8 @@ fn create_workloads(kubectl: &Kubectl) -> Result<()> {
     let mut host = pod("host", NODES[1], false);
     host["spec"]["hostNetwork"] = true.into();
     host["spec"]["dnsPolicy"] = "ClusterFirstWithHostNet".into();
-    // Use STRICT mTLS from the start. A pod with a sidecar then becomes ready only if its plaintext readiness probes
-    // get past the sidecar.
+    // Use STRICT mTLS from the start. A pod with a sidecar then becomes ready only if the sidecar lets the pod's
+    // plaintext readiness probes through.
     let strict = authentication("STRICT");
     let items = [
         strict,
@@ -419,8 +419,9 @@ fn check_mesh(kubectl: &Kubectl) -> Result<()> {
     for address in &own_addresses {
         expect_blocked(kubectl, "client", &socket_address(*address, 8080))?;
     }
-    // Switch to PERMISSIVE mode. If the client's requests now succeed, it was the sidecar that rejected them before.
-    // The `x-request-id` header shows that the sidecar intercepts traffic to every address of the pod.
+    // Switch to PERMISSIVE mode. If the client's requests now succeed, this proves that the sidecar caused the earlier
+    // failures by rejecting plaintext. The `x-request-id` header shows that the sidecar intercepts traffic to every
+    // address of the pod.
     apply(kubectl, &authentication("PERMISSIVE"))?;
     for address in own_addresses {
         expect_response(

@@ -211,8 +211,9 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
 ",
     )?;
     let machine = cluster.machine(node)?;
-    // Wait until the node port works. The node programs it together with the cluster IP, so the cluster IP then works
-    // too. A request to the cluster IP before that point would be routed out of the cluster.
+    // Wait until the node port works. The node programs the rules for the node port and the cluster IP together, so the
+    // cluster IP works from then on too. Do not poll the cluster IP itself, because a request that is sent before the
+    // rules exist would be routed out of the cluster.
     let port = SocketAddr::new(text(&machine, "address")?.parse()?, 30007);
     eventually("the node port serves traffic", TIMEOUT, || {
         http::get(port, "web", "/", &[])

@@ -9,7 +9,7 @@ use e2e::{Cluster, Kubectl, Registry, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const KUBECTL: &str = "1.37";
-/// The named port and the unnamed port of `web`.
+/// The two ports of the pod `web`. The first port has a name in the pod spec, and the second does not.
 const PORTS: [u16; 2] = [8080, 9090];
 
 /// The client pods and their namespaces.
@@ -104,8 +104,8 @@ spec: {spec}
     policy("deny-all", "{podSelector: {}, policyTypes: [Ingress]}")?;
     reach("with default deny", &[])?;
 
-    // Allow traffic from pods that match a pod selector to a named port, and from a namespace that matches a namespace
-    // selector to all ports. Both allowed clients run on a different node than `web`.
+    // Allow two kinds of traffic: pods that match a pod selector may reach a named port, and pods in a namespace that
+    // matches a namespace selector may reach all ports. Both allowed clients run on a different node than `web`.
     policy(
         "clients",
         "{podSelector: {matchLabels: {app: web}}, ingress: [

@@ -161,7 +161,7 @@ fn wait_for_version(kubectl: &Kubectl, namespace: &str, version: &str) -> Result
 }
 
 /// Checks port forwarding to a Service. The check retries, because kubectl may pick a pod that is terminating or not
-/// listening yet. The pods have no readiness probe, so they can be ready before they listen.
+/// listening yet. The pods have no readiness probe, so they can be reported as ready before they start listening.
 fn port_forward(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     let (text, _) = eventually("port-forward to the Service works", ROLLOUT_TIMEOUT, || {
         get_via_port_forward(kubectl, namespace, "service/web", ":80", "/")

@@ -266,8 +266,9 @@ fn any_file_contains(folder: &Path, text: &str) -> Result<bool> {
     Ok(false)
 }
 
-/// Returns true if `bytes` contains part of `text`. The whole text may not appear literally in a compressed file,
-/// because compression replaces any four-byte sequence that already occurred in the same block with a back-reference.
+/// Returns true if `bytes` contains part of `text`. The search looks for parts because the whole text may not appear
+/// literally in a compressed file: compression replaces any four-byte sequence that already occurred in the same block
+/// with a back-reference.
 fn contains_part_of(bytes: &[u8], text: &str) -> bool {
     /// Length of the parts that are searched for, long enough not to match by chance.
     const PART_BYTES: usize = 12;
@@ -429,7 +430,8 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
         );
     }
 
-    // Another cluster can read the Secret, from the backup alone or with the separately saved key.
+    // Another cluster can read the Secret after a restore, either from the backup alone or from the backup together
+    // with the separately saved encryption key.
     let key = run_ok(&["secrets", "key", "--data", text(&data.join("server-1"))?])?;
     let key_file = cluster.scratch().join("key");
     std::fs::write(&key_file, key)?;

@@ -1,5 +1,5 @@
-//! Checks at compile time that the old names of items that were renamed after a release still resolve to the renamed
-//! items.
+//! Compile-time check of backward compatibility. If an item was renamed after a release, its old name must still
+//! resolve to the renamed item.
 
 #![allow(deprecated)]
 

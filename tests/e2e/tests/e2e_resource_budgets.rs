@@ -17,9 +17,9 @@ const UP_LIMIT: Duration = Duration::from_secs(15);
 const MEMORY_LIMIT_BYTES: u64 = 100_000_000;
 /// Limit for the median pod startup time. The target is 300 ms.
 const POD_LIMIT: Duration = Duration::from_secs(1);
-/// Limit for a server's idle CPU usage, in percent of a core. The target is 2 %. On a slow host, the leader uses up to
-/// 2.5 %. For comparison, in the same run of `scripts/bench.sh release`, the leader of the first release (12b4c14) uses
-/// about 14 % more CPU than the leader of the current version.
+/// Limit for a server's idle CPU usage, in percent of a core. The target is 2 %, but on a slow host the leader uses up
+/// to 2.5 %. For comparison, `scripts/bench.sh release` measures the first release (12b4c14) and the current version
+/// side by side, and the first release's leader uses about 14 % more CPU.
 const CPU_LIMIT_PERCENT: f64 = 3.0;
 /// Measurement window, long compared with the 10 ms resolution of CPU time.
 const IDLE_WINDOW: Duration = Duration::from_secs(10);
@@ -78,7 +78,7 @@ fn check_idle_usage(cluster: &Cluster) -> Result<()> {
             .map(IdleServer::ticks)
             .collect::<Result<_>>()?;
         let begin = Instant::now();
-        // A fixed sleep is intended here, because usage over time is what is measured.
+        // A fixed sleep is intentional here, because the test measures CPU usage over a period of time.
         std::thread::sleep(IDLE_WINDOW);
         for (server, before) in servers.iter_mut().zip(before) {
             let used = (server.ticks()? - before) as f64 / TICKS_PER_SECOND;

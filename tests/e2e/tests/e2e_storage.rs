@@ -228,8 +228,8 @@ fn volume_data_survives_a_restore_and_is_never_recreated_empty() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
     restore_and_rejoin(&cluster).with_context(|| cluster.logs())?;
 
-    // If `trireme down` runs on a directory that contains a copy of `up.json`, it must delete only that directory. If
-    // it runs on the real data directory, it must keep the files that Trireme did not create.
+    // Test two cases of `trireme down`. When it runs on a directory that contains a copy of `up.json`, it must delete
+    // only that directory. When it runs on the real data directory, it must keep the files that Trireme did not create.
     let (data, copy) = (cluster.data(), cluster.scratch().join("copy"));
     std::fs::create_dir(&copy)?;
     std::fs::copy(data.join("up.json"), copy.join("up.json"))?;

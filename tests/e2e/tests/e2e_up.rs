@@ -75,7 +75,7 @@ fn down_stops_cluster_whose_files_were_deleted() -> Result<()> {
     let words = "has 1 servers and 1 nodes, and cannot be resized";
     ensure!(text(&rejected).contains(words), "{}", text(&rejected));
 
-    // Delete as much as possible. Mounts of running containers prevent a complete removal.
+    // Delete as much of the data directory as possible. The mounts of running containers prevent a complete removal.
     Command::new("rm").arg("-rf").arg(&data).output()?;
     ensure!(!data.join("up.json").exists());
     let elsewhere = run(&["down"], &data.with_extension("other"))?;
@@ -118,7 +118,10 @@ fn cluster_id_is_exclusive() -> Result<()> {
     }
     std::fs::write(old.join("up.json"), state.to_string())?;
     let rejected = run(&["up"], &old)?;
-    let expected = format!("which the cluster in {} now uses", cluster.data().display());
+    let expected = format!(
+        "which is now in use by the cluster in {}",
+        cluster.data().display()
+    );
     ensure!(text(&rejected).contains(&expected), "{}", text(&rejected));
     let resources = host_resources(&id)?;
     let down = run(&["down"], &old)?;
@@ -218,7 +221,8 @@ fn up_survives_closed_stdout_and_restarts_with_same_flags() -> Result<()> {
         ensure!(words.contains(&path.display().to_string()), "{words:?}");
     }
 
-    // `KUBECONFIG` is honoured. With a copy outside the data directory, the status omits local process details.
+    // `trireme status` uses the kubeconfig that `KUBECONFIG` names. If that kubeconfig is a copy outside the data
+    // directory, the status omits the details of local processes.
     let copy = data.with_extension("kubeconfig");
     std::fs::copy(data.join("kubeconfig"), &copy)?;
     for (path, is_local) in [(data.join("kubeconfig"), true), (copy, false)] {

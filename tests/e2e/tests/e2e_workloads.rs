@@ -199,7 +199,7 @@ spec:
     wait_for_rollout(kubectl, "statefulset/db")?;
     let claims = kubectl.ok(&["get", "persistentvolumeclaims", "--no-headers"])?;
     ensure!(claims.matches(" Bound ").count() == 2, "{claims}");
-    // The pod's stable DNS name resolves regardless of its address.
+    // The pod's stable DNS name resolves, whichever IP address the pod currently has.
     eventually("db-0 resolves db-1 by name", TIMEOUT, || {
         let name = "db-1.db.default.svc.cluster.local";
         kubectl.ok(&["exec", "db-0", "--", "nslookup", name])
@@ -353,7 +353,8 @@ spec: {{containers: [{{name: main, image: {image}, resources: {{requests: {{cpu:
     Ok(())
 }
 
-/// Checks gang scheduling of two pods, with a scheduler profile that is added after the first pod.
+/// Checks gang scheduling of two pods. The scheduler profile that the pods use is added only after the first pod has
+/// been created.
 fn check_gang_scheduling(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let member = |name: &str| {
         format!(

@@ -81,9 +81,9 @@ spec:
   - {name: v2, labels: {version: v2}}
 ";
 
-/// A pod with a sidecar and STRICT mTLS. Envoy listens on two ports and routes requests from both to this pod. One of
-/// the two ports requires mTLS. The pod can call that port through two Services: `envoy` expects Envoy's identity, and
-/// `impostor` expects a different identity.
+/// A pod with a sidecar and STRICT mTLS. Envoy listens on two ports, and routes the requests from both ports to this
+/// pod. One of Envoy's ports requires mTLS. The pod can call the mTLS port through two Services: the Service `envoy`
+/// expects Envoy's identity, and the Service `impostor` expects a different identity.
 const MTLS_MANIFEST: &str = "
 apiVersion: v1
 kind: Namespace

@@ -47,7 +47,7 @@ const TIMING_SAMPLES: usize = 4;
 const RELATIVE_TIME_TOLERANCE: f64 = 0.05;
 /// Additional absolute tolerance for scheduling delays.
 const TIME_SLACK_MS: f64 = 60.0;
-/// Number of consecutive matching responses that confirm a configuration change.
+/// Number of consecutive responses that must reflect a configuration change before the change is considered applied.
 const CONFIRMING_RESPONSES: usize = 6;
 /// Time within which a configuration change must take effect, even on a loaded machine.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -144,7 +144,8 @@ impl Fixture {
         self.proxy.change(resources)?;
         let begin = Instant::now();
         let mut observed = Vec::new();
-        // Require several matches in a row, because round robin may alternate between an old and a new host.
+        // Require several matching responses in a row. While the change is only partly applied, round-robin load
+        // balancing may alternate between an old and a new host.
         let mut in_a_row = 0;
         for number in first.. {
             let response = self.send(number, request).await?;
@@ -311,9 +312,9 @@ impl Fixture {
         Ok(sample)
     }
 
-    /// Sends `request` several times, with request numbers starting at 1. Returns the shortest duration, including the
-    /// earlier measurement `first`, and the tolerance for comparing that duration between the proxies. The minimum is
-    /// used because load can only delay a response.
+    /// Sends `request` several times, with request numbers starting at 1. Returns the shortest duration and the
+    /// tolerance for comparing that duration between the proxies. `first` is an earlier measurement, which also counts
+    /// towards the minimum. The minimum is used because load on the machine can only delay a response.
     pub async fn min_duration(&self, request: &Request, first: Duration) -> Result<(f64, f64)> {
         let mut shortest = first;
         for number in 1..TIMING_SAMPLES {

@@ -171,8 +171,8 @@ pub fn filter(name: &str, full_name: &str, config: Value) -> Value {
     json!({ "name": name, "typed_config": typed(full_name, config) })
 }
 
-/// Builds an RBAC filter for the `http` or `network` layer with one policy that matches `principal`. `field` is `rules`
-/// to enforce it or `shadow_rules` for a dry run.
+/// Builds an RBAC filter for the `http` or `network` layer, with one policy that matches `principal`. Set `field` to
+/// `rules` to enforce the policy, or to `shadow_rules` for a dry run.
 pub fn policy(layer: &str, field: &str, action: &str, principal: Value) -> Value {
     let policy = json!({ "permissions": [{ "any": true }], "principals": [principal] });
     let mut config = json!({ field: { "action": action, "policies": { "chosen": policy } }, "shadow_rules_stat_prefix": "tried_" });

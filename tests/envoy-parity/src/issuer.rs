@@ -60,7 +60,7 @@ pub fn hs256_token(secret: &[u8], claims: &Value) -> String {
 
 impl Issuer {
     fn new() -> Result<Issuer> {
-        // ring cannot generate RSA keys.
+        // Generate the RSA key with openssl, because the `ring` crate cannot generate RSA keys.
         let rsa = Command::new("openssl")
             .args(["genpkey", "-algorithm", "RSA"])
             .output()

@@ -160,8 +160,8 @@ async fn first_bytes(stream: &TcpStream) -> Result<[u8; 3]> {
     let mut first = [0; 3];
     loop {
         let count = stream.peek(&mut first).await?;
-        // One byte is enough unless it is `P`, which starts the HTTP/2 preface, the PROXY header and some HTTP/1.1
-        // methods.
+        // The first byte identifies the protocol unless that byte is `P`. The HTTP/2 preface, the PROXY protocol header
+        // and some HTTP/1.1 methods all start with `P`.
         if count == 0 || count == first.len() || first[0] != b'P' {
             return Ok(first);
         }

@@ -86,8 +86,8 @@ fn proxy_matches_envoy() -> Result<()> {
     let (failed_once, mut outcomes): (Vec<_>, Vec<_>) = round(cases, sides)?
         .into_iter()
         .partition(|outcome| outcome.verdict().0 == FAILED_COLUMN);
-    // Cases that depend on timing or randomness can fail under load. Rerun the failed cases without the other cases. A
-    // case that shows a real difference between the proxies fails again.
+    // Cases that depend on timing or randomness can fail under load, so rerun only the failed cases, which reduces the
+    // load. A case that shows a real difference between the proxies fails again.
     if !failed_once.is_empty() {
         println!("\nrerunning the failed cases on their own, with new proxies:");
         let mut cases = envoy_parity::cases::all();

@@ -318,8 +318,8 @@ fn int_literal(of: &Expression) -> Option<u64> {
     }
 }
 
-/// Returns the size of the result of `replace`. In the worst case, the shortest search string matches as often as it
-/// fits and each match becomes the longest replacement.
+/// Returns the size of the result of `replace`. The worst case assumes that the search string is as short as possible,
+/// that it matches as many times as it fits into the text, and that the replacement is as long as possible.
 fn replace_result_size(text: Range, old: Range, new: Range) -> Range {
     let side = |text: u64, old: u64, keeps: bool| match old {
         // The empty string matches before and after every character.

@@ -233,8 +233,8 @@ fn format_as_string(value: &Value<'_>, meter: &Meter) -> Result<String, EvalErro
 
 /// Formats an element of a list or map as a CEL literal.
 fn format_as_literal(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
-    // Charge for the output. A nested list can refer to the same item many times, so a value that was cheap to build
-    // can format to an exponentially long string.
+    // Charge the output against the allocation limit. A nested list can refer to the same item many times, so a value
+    // that was cheap to build can produce an exponentially long string.
     meter.allocate_items(1)?;
     let formatted = format_as_string(value, meter)?;
     meter.allocate(formatted.len())?;

@@ -101,9 +101,10 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
 
 /// Work steps charged per unit of a regular expression's compile cost.
 const STEPS_PER_COMPILE_UNIT: u64 = 4;
-/// Number of NFA state visits that count as one work step. The charge assumes that a search visits every state for
-/// every byte, although real searches rarely visit that many states. A constant pattern is written by the rule's author
-/// and is more trusted, so it is charged less than a pattern that comes from the input data.
+/// Number of NFA state visits that count as one work step. The meter assumes that a search visits every state for every
+/// byte, although real searches rarely visit that many states. A constant pattern is written by the rule's author and
+/// is therefore more trusted than a pattern from the input data, so searches with a constant pattern get more visits
+/// per step.
 const VISITS_PER_STEP: u64 = 64;
 const CONSTANT_PATTERN_VISITS_PER_STEP: u64 = 1024;
 

@@ -35,8 +35,9 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
             parsed.map_err(|_| EvalError::error("timestamp overflow"))
         }
         ("timestamp", [Value::String(text)]) => {
-            // `timestamp()` requires a time zone. The shared parser also accepts a timestamp without a time zone, which
-            // is valid only in schema format validation.
+            // The CEL function `timestamp()` requires a time zone, so check for it here. `time::date_time` also accepts
+            // a timestamp without a time zone, because OpenAPI format validation uses the same parser and allows such
+            // timestamps.
             let zoned = text.ends_with(['Z', 'z']) || text.rfind(['+', '-']) > text.find('T');
             let parsed = time::date_time(text).filter(|_| zoned);
             parsed.map(Value::Timestamp).ok_or_else(conversion_error)

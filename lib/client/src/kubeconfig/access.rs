@@ -145,12 +145,12 @@ impl ClusterAccess {
                 true => address.clone(),
                 false => requested,
             };
-            // Without certificate verification, dial only the configured address. On the caller's network, a member
-            // address that the cluster advertises may lead to a different cluster, and only certificate verification
-            // could detect the mix-up.
+            // If certificate verification is disabled, dial only the configured address, and not the member addresses
+            // that the cluster advertises. On the caller's network, a member address may lead to a different cluster,
+            // which the client cannot detect without verifying the certificate.
             if !verifies_server && target != address {
                 let error = io::Error::other(format!(
-                    "with insecure-skip-tls-verify, only {address} is contacted"
+                    "only {address} may be contacted when insecure-skip-tls-verify is set"
                 ));
                 return Box::pin(async move { Err(error) });
             }

@@ -120,8 +120,8 @@ impl Credentials {
         let loaded = match &self.source {
             Source::Fields(fields) => match self.read(fields) {
                 Ok(loaded) => loaded,
-                // A certificate file and its key file are not replaced together atomically, so they may not match for a
-                // moment. Keep the previous credentials; the next request reads the files again.
+                // A certificate file and its key file are replaced one after the other, so they may briefly not match.
+                // Keep the previous credentials; the next request reads the files again.
                 Err(error) => {
                     tracing::debug!(%error, "failed to reload credentials; keeping the previous ones");
                     return Ok(());

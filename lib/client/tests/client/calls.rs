@@ -140,8 +140,8 @@ async fn calls_fail_over_when_a_server_is_down() {
         .await
         .unwrap();
     assert_eq!(cluster.requests(1), 1);
-    // Calls stay on the second server until it fails too. Unlike the first server, it fails while the client has an
-    // established connection to it.
+    // Calls stay on the second server until that server fails too. This failure differs from the first server's
+    // failure, because the client has an established connection when the second server fails.
     client.get(CONFIG_MAP, "default", "a").await.unwrap();
     assert_eq!(client.preferred_server(), "s1:6443");
     cluster.servers[1].kill();

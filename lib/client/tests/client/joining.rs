@@ -48,7 +48,7 @@ async fn another_clusters_server_never_sees_the_token() {
     assert!(
         error
             .to_string()
-            .contains("does not present the CA that the join token names"),
+            .contains("CA does not match the CA hash in the join token"),
         "{error}"
     );
     assert_eq!(cluster.requests(0), 0);
@@ -56,8 +56,9 @@ async fn another_clusters_server_never_sees_the_token() {
 
 #[tokio::test(start_paused = true)]
 async fn leaf_must_be_signed_by_pinned_ca() {
-    // The pinned CA's certificate is public, so an impostor could append it to its own leaf certificate. The client
-    // must therefore check that the pinned CA signed the leaf.
+    // The pinned CA's certificate is public, so an impostor could present a chain that consists of the impostor's own
+    // leaf certificate and the pinned CA's certificate. The client must therefore check that the pinned CA signed the
+    // leaf.
     let cluster = FakeCluster::start(1);
     let impostor = TestCa::impostor(&cluster.authority);
     let impostor = FakeCluster::start_with(1, std::sync::Arc::new(impostor));
@@ -82,7 +83,7 @@ async fn token_of_another_cluster_fails_immediately() {
     assert!(!error.is_transient());
     assert_eq!(
         error.to_string(),
-        "join as node-1 at s0:6443, s1:6443: the server does not present the CA that the join token names: \
-         wrong server, or a token of another cluster"
+        "join as node-1 at s0:6443, s1:6443: the server's CA does not match the CA hash in the join token: check \
+         that the server address and the token belong to the same cluster"
     );
 }

@@ -60,7 +60,7 @@ fn set_members(cluster: &FakeCluster, members: &[usize]) {
     }
 }
 
-/// Simulates a partitioned server: it still accepts requests, but its patches hang and its watches stall.
+/// Simulates a partitioned server: the server still accepts requests, but patch requests hang and watches stall.
 fn isolate(cluster: &FakeCluster, index: usize) {
     let faults = &cluster.servers[index].faults;
     faults.stale.store(true, Ordering::SeqCst);
@@ -161,7 +161,7 @@ async fn calls_and_watches_fail_over_from_isolated_server() {
     let (_informer, mut changes) = informer(&client).await;
     isolate(&cluster, 0);
     let start = Instant::now();
-    // The pending write fails early, and is not sent twice.
+    // The pending write fails before its deadline, and is not resent to another server.
     let error = patch(&client, "lost").await.unwrap_err();
     assert!(error.is_outcome_unknown(), "{error}");
     patch(&client, "renewed").await.unwrap();

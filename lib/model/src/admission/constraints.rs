@@ -137,7 +137,8 @@ impl Constraints {
             {
                 return Some(requested_kind);
             }
-            // Try the equivalent API versions, and use the version that the earliest rule matches.
+            // Try the equivalent API versions. If several versions match, use the version that is matched by the
+            // earliest rule in the list.
             let mut others = rules
                 .iter()
                 .flat_map(|rule| candidates.iter().skip(1).map(move |kind| (rule, kind)));

@@ -151,8 +151,8 @@ impl Scope {
     }
 }
 
-/// Maps the name of each policy variable to its qualified name and type, so that a variable is compiled once instead of
-/// once per expression.
+/// Maps the name of each policy variable to its qualified name and type. Caching the types means that each variable is
+/// compiled only once, instead of once for every expression that can refer to it.
 #[derive(Default)]
 pub(crate) struct VariableTypes(BTreeMap<String, (String, Type)>);
 

@@ -174,7 +174,8 @@ pub fn group(local: Option<Value>, name: &str, parts: &[RemoteGroupVersion]) -> 
 /// document.
 pub fn extract_openapi(document: &Value, group: &str, version: &str) -> Value {
     let root = format!("/apis/{group}/{version}/");
-    // Skip the discovery path of the group version, which is omitted for local groups too.
+    // Skip the discovery path of the group version. The OpenAPI document also omits that path for locally served
+    // groups.
     let in_group_version = |path: &str| {
         path.strip_prefix(&root)
             .is_some_and(|rest| !rest.is_empty())

@@ -92,8 +92,8 @@ impl FieldSet {
         if other.member {
             self.member = false;
         }
-        // Iterate over the smaller set, because one large set may be subtracted from the small sets of thousands of
-        // managers.
+        // Iterate over the smaller of the two sets. One large set may be subtracted from the small sets of thousands of
+        // field managers, and iterating over the large set each time would be slow.
         if self.children.len() < other.children.len() {
             return self.children.retain(|element, existing| {
                 if let Some(child) = other.children.get(element) {

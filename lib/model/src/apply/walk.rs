@@ -30,7 +30,8 @@ fn view<'a, 's>(value: &'a Value, shape: Option<Shape<'s>>) -> Result<View<'a, '
         (Value::Array(items), Some(Shape::Items(list))) => {
             let mut index = BTreeMap::new();
             for (position, item) in items.iter().enumerate() {
-                // Writes other than apply may have stored duplicate keys. The first item wins.
+                // A create, update or patch may have stored several items with the same key. In that case, use the
+                // first such item.
                 index.entry(item_element(item, list)?).or_insert(position);
             }
             View::Items(items, index, Some(list))
@@ -302,9 +303,9 @@ pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> 
             let is_foreign = |item: &&Value| !applied_positions.contains_key(&element(item, list));
             let mut merged = Vec::with_capacity(live.len() + applied.len());
             let mut live_cursor = 0;
-            // Use the order of the applied list. An item that exists only in the live list is placed as early as
-            // possible. Unless the applied list reorders the items that both lists have, such an item stays behind
-            // those that preceded it in the live list.
+            // Order the merged items as in the applied list. Place each item that exists only in the live list as early
+            // as possible, but after the items that preceded it in the live list. That constraint may not hold if the
+            // applied list reorders the items that both lists contain.
             for (applied_index, position) in &order {
                 let until = shared
                     .peek()

@@ -80,8 +80,9 @@ pub(crate) fn is_zero(field: &Field, value: &Value) -> bool {
     }
 }
 
-/// Removes zero values that are equivalent to a missing field from `new`. If the same field is zero or missing in the
-/// stored object, `new` gets the stored form of the field instead.
+/// Removes from `new` the zero values that are equivalent to a missing field. If such a field is also zero or missing
+/// in the stored object, `new` instead takes the stored object's representation (zero or missing), so that the field
+/// does not count as changed.
 pub fn normalize(kind: &Kind, new: &mut Value, stored: Option<&Value>) {
     if let (Schema::Type(index), Value::Object(map)) = (kind.schema(), new) {
         normalize_struct(index, map, stored);

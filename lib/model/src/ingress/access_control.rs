@@ -3,8 +3,8 @@
 //! protection.
 
 /// Words that identify ingress controllers. An annotation is assumed to configure an ingress controller if its prefix
-/// contains one of these words. ingress-nginx and other controllers allow a custom prefix, but a custom prefix usually
-/// still contains one of them.
+/// contains one of these words. ingress-nginx and other controllers allow a custom annotation prefix, but such a prefix
+/// usually still contains one of the words.
 const CONTROLLERS: [&str; 16] = [
     "ingress",
     "nginx",
@@ -24,7 +24,8 @@ const CONTROLLERS: [&str; 16] = [
     "kubernetes.azure.com",
 ];
 
-/// Words that mark an annotation name as access control, or as free-form configuration that can contain access control.
+/// Words that identify an access-control annotation by its name. The list also covers annotations with free-form
+/// configuration, which can contain access-control settings.
 const WORDS: [&str; 31] = [
     "acl",
     "auth",
@@ -94,8 +95,8 @@ const UNRELATED: [&str; 7] = [
     "contentsecuritypolicy",
 ];
 
-/// Returns true if the annotation would restrict access to an Ingress under the controller that the annotation is meant
-/// for.
+/// Returns true if the annotation restricts access to an Ingress when the Ingress is served by the controller that
+/// defines the annotation.
 pub fn is_access_control(name: &str, value: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let value = value.trim().to_ascii_lowercase();
@@ -112,8 +113,8 @@ pub fn is_access_control(name: &str, value: &str) -> bool {
         _ if matches!(value.as_str(), "" | "false" | "off" | "none") => false,
         _ if is_opaque => true,
         "scheme" => value == "internal",
-        // Listing Traefik entry points restricts access, unless the list includes an entry point that is public by
-        // convention (HTTP or HTTPS).
+        // An annotation that lists Traefik entry points restricts access to the Ingress, unless the list includes an
+        // HTTP or HTTPS entry point, which is public by convention.
         "routerentrypoints" => {
             !items().any(|it| ["web", "websecure", "http", "https"].contains(&it))
         }

@@ -41,8 +41,8 @@ pub struct Classes {
 pub enum Assignment<'a> {
     BuiltIn,
     Other,
-    /// The Ingress belonged to another controller through a class that has been deleted or has stopped being the
-    /// default.
+    /// The Ingress used to belong to another controller, but the IngressClass that assigned it to that controller has
+    /// been deleted or is no longer the default class.
     Orphaned {
         class: &'a str,
         controller: &'a str,
@@ -85,7 +85,8 @@ impl Classes {
 /// Returns the message that explains why the built-in gateway does not serve an orphaned Ingress and how to fix it.
 pub fn orphaned_message(class: &str, controller: &str) -> String {
     format!(
-        "the built-in gateway does not serve this Ingress: it belonged to controller {controller} through IngressClass \
-         {class:?}. Reinstall that controller, or set spec.ingressClassName to a class of {CONTROLLER}"
+        "the built-in gateway does not serve this Ingress, which belonged to controller {controller} through \
+         IngressClass {class:?}. Reinstall that controller, or set spec.ingressClassName to a class whose \
+         controller is {CONTROLLER}"
     )
 }

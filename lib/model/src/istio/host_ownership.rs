@@ -1,9 +1,10 @@
 //! Host ownership: the annotations that configure it, and the record of when an object claimed each of its hosts.
 //!
 //! An object, such as an Ingress or a VirtualService, claims a hostname by listing it. Claims are ordered by store
-//! revision. By default, the revision of a claim is the revision at which its object was created. Admission control
-//! records two exceptions in [`CLAIMS_ANNOTATION`]: hosts that a later update added, and hosts that another object in
-//! the same namespace had claimed earlier.
+//! revision. By default, the revision of a claim is the revision at which its object was created. A claim has a
+//! different revision in two cases: a later update added the host to the object, or another object in the same
+//! namespace had claimed the host earlier. Admission control records the revisions of such claims in
+//! [`CLAIMS_ANNOTATION`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -138,8 +139,8 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
             add(host, class, "")?;
         }
         for host in tls {
-            // Unlike a wildcard host in an Ingress rule, a wildcard TLS host does not reserve its subdomains, so its
-            // claim is limited to the TLS listener.
+            // A wildcard host in an Ingress rule reserves its subdomains, but a wildcard host in the `tls` section does
+            // not. The claim for a wildcard TLS host is therefore limited to the TLS listener.
             add(
                 host,
                 class,

@@ -235,9 +235,10 @@ impl MeshConfig {
     }
 }
 
-/// Collects the unsupported fields by probing the deserializer. No supported field accepts both a boolean and a string,
-/// so a field for which both values deserialize must be a field that the deserializer ignores. `wrap` builds a
-/// configuration that contains only the given value at `path`.
+/// Collects the paths of unsupported fields, which are the fields that the deserializer ignores. Each field is tested
+/// by deserializing it once with a boolean value and once with a string value. No supported field accepts both types,
+/// so a field that accepts both is unsupported. `wrap` builds a configuration that contains only the given value at
+/// `path`.
 fn collect_unsupported(
     value: &Value,
     path: &str,

@@ -158,8 +158,9 @@ message! {
     }
 }
 
-/// A policy that can target workloads. It applies to the workloads that its label selector matches, or to the workloads
-/// of the Gateways that it references. With neither a selector nor a reference, it applies to the whole namespace.
+/// A policy that can target workloads. The policy applies to the workloads that match its label selector, or to the
+/// workloads of the Gateways that it references. If the policy has neither a selector nor a reference, it applies to
+/// the whole namespace.
 pub trait Targeted {
     /// Returns the selector's labels, or `None` if there are none.
     fn labels(&self) -> Option<&BTreeMap<String, String>>;

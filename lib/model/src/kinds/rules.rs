@@ -181,7 +181,8 @@ pub trait Rules: Send + Sync {
         None
     }
 
-    /// Returns the fields that field selectors can use, or `None` if there are only name and namespace.
+    /// Returns the fields that field selectors can use, or `None` if the kind only supports selecting by name and
+    /// namespace.
     fn fields(&self) -> Option<Vec<&str>> {
         None
     }
@@ -191,7 +192,8 @@ pub trait Rules: Send + Sync {
         field
     }
 
-    /// Returns the value of a selectable field if it is not simply the string at that path.
+    /// Returns the value of a field for field selectors. Returns `None` if the value is simply the string at the
+    /// field's path in the object.
     fn field(&self, _object: &Value, _field: &str) -> Option<String> {
         None
     }
@@ -203,7 +205,8 @@ pub trait Rules: Send + Sync {
 
     // Field ownership.
 
-    /// Returns the empty object: the structure that exists before any write and that no field manager owns.
+    /// Returns the empty object of this kind. Its fields are considered to exist before any write, so no field manager
+    /// owns them.
     fn empty_object(&self) -> Value {
         json!({"metadata": {}, "spec": {}, "status": {}})
     }

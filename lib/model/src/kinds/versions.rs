@@ -1,8 +1,9 @@
-//! Conversion of custom resources between storage and their served versions.
+//! Conversion of custom resources between their stored form and their served versions.
 //!
-//! An object stays stored as it was written, even if its CRD changes later. A read first prunes and defaults it with
-//! the current schema of its version ([`Kind::apply_schema`]), and then converts it to the requested version
-//! ([`Kind::convert_from_other_version`]), possibly through a conversion webhook ([`Kind::conversion_webhook`]).
+//! A stored object is not rewritten when its CRD changes. Instead, each read first prunes and defaults the object with
+//! the current schema of the version that it was stored in ([`Kind::apply_schema`]). The read then converts the object
+//! to the requested version ([`Kind::convert_from_other_version`]), possibly through a conversion webhook
+//! ([`Kind::conversion_webhook`]).
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Decodes objects without `metadata.managedFields`, which is half the size of a small object and is only needed for
+//! Decodes objects without `metadata.managedFields`. That field makes up half of a small object and is only needed for
 //! writes.
 
 use std::fmt;

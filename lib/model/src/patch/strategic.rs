@@ -17,8 +17,9 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ELEMENT_ORDER: &str = "$setElementOrder/";
 
-/// Maximum total bytes of merge keys that a patch may read from existing lists. The limit allows three passes over the
-/// largest object, with room to spare. A list is read more than three times only if the patch repeats a merge key.
+/// Maximum total bytes of merge keys that a patch may read from existing lists. The limit is more than enough to read
+/// all keys of the largest possible object three times. A patch reads a list more than three times only if the patch
+/// repeats a merge key.
 const MAX_INDEXED_BYTES: usize = 6 * 1024 * 1024;
 
 /// Counts the bytes of keys read from existing lists.
@@ -366,8 +367,8 @@ fn unknown_directive(directive: &Value) -> Status {
     Status::bad_request(format!("unknown patch type found: {directive}"))
 }
 
-/// Returns a copy of a patch value without its directives and nulls. Used when the original object has no value to
-/// merge with.
+/// Returns a copy of a value from the patch, with all patch directives and null fields removed. This function is used
+/// when the original object has no corresponding value to merge with.
 fn strip_directives(value: &Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(strip_map_directives(map)),

@@ -211,7 +211,8 @@ fn set_element_order_reorders_items() {
         "$setElementOrder/containers": [{"name": "b"}, {"name": "a"}],
         "containers": [{"name": "b", "image": "2"}],
     });
-    // `side` was added by another client, so it stays before `b`, as on the server.
+    // The container `side` was added by another client and is not in the patch, so it keeps its position before `b` in
+    // the stored list.
     assert_eq!(
         pod_spec(spec.clone(), patch),
         json!({"containers": [{"name": "side"}, {"name": "b", "image": "2"}, {"name": "a"}]})

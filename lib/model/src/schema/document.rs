@@ -232,8 +232,8 @@ impl<'de> Visitor<'de> for Node<'_> {
     }
 }
 
-/// Deserializes a map key. YAML numbers and booleans are converted to strings. If the struct holds a map, a key that is
-/// already in that map is an error.
+/// Deserializes a map key. YAML numbers and booleans are converted to strings. If the optional map is given,
+/// deserialization fails for a key that is already in that map.
 struct Key<'a>(Option<&'a Map<String, Value>>);
 
 impl<'de> DeserializeSeed<'de> for Key<'_> {

@@ -306,8 +306,8 @@ impl Structural {
     }
 }
 
-/// Rewrites `2.0` as `2`, as Kubernetes does. A Go client would fail to decode a whole list if an integer field
-/// contained `2.0`.
+/// Rewrites whole numbers such as `2.0` as `2`, as Kubernetes does. If an integer field of one object contained `2.0`,
+/// a Go client would fail to decode every list response that includes the object.
 fn normalize_numbers(mut value: Value) -> Value {
     match &mut value {
         Value::Number(number) if number.is_f64() => {

@@ -113,8 +113,9 @@ pub struct Field {
     pub required: bool,
     /// Name of the field's `oneof` group, of which at most one field may be set. Empty if there is none.
     pub one_of: &'static str,
-    /// True if the OpenAPI v2 document omits the field's type. The field also accepts a legacy syntax of a different
-    /// JSON type, which old clients would reject when they validate against the v2 document.
+    /// True if the OpenAPI v2 document omits the field's type. Such a field also accepts a legacy syntax that has a
+    /// different JSON type. If the document declared the type, old clients that validate against the document would
+    /// reject the legacy syntax.
     pub loose: bool,
     /// The field's description. Empty if it comes from k8s-openapi.
     pub description: &'static str,

@@ -147,8 +147,8 @@ pub fn summarize(pod: &Value) -> PodSummary {
                 ready += 1;
             }
         }
-        // The status is `Completed` because one container has completed, but other containers may still be running or
-        // may have failed.
+        // At this point, the status `Completed` only means that one container has completed. Other containers may still
+        // be running or may have failed, so correct the status in those cases.
         if status == "Completed" {
             if running && condition_is_true(pod, "Ready") {
                 status = "Running".to_string();

@@ -1,8 +1,8 @@
 //! CustomResourceDefinition validation.
 //!
 //! If a part of a CRD version, such as the schema, is identical in all versions, Kubernetes validates that part only
-//! once and reports errors under its v1beta1 field path. For example, `spec.validation` stands for the schema of every
-//! version.
+//! once. It reports the errors under the field path that the part had in `apiextensions.k8s.io/v1beta1`. For example,
+//! an error in a schema that all versions share is reported under `spec.validation`.
 
 mod defaults;
 mod parts;
@@ -272,7 +272,8 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
         let detail = "must have at least one stored version";
         return errors.push(FieldError::invalid(PATH, json!([]), detail));
     }
-    // Check at most two storage versions. Having more than one is reported as a separate error.
+    // Check at most two of the versions that are marked `storage: true`. A CRD with more than one storage version is
+    // reported as a separate error.
     for version in versions.iter().filter(|it| it["storage"] == true).take(2) {
         if !stored.contains(&version["name"]) {
             let detail = format!("must have the storage version {}", text(version, "name"));

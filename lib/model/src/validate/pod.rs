@@ -225,8 +225,8 @@ fn security(context: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates the use of host namespaces: sysctls must not affect a namespace shared with the node, and `hostPID`
-/// excludes `shareProcessNamespace`.
+/// Validates the use of host namespaces. Sysctls must not affect a namespace that is shared with the node, and
+/// `hostPID` cannot be combined with `shareProcessNamespace`.
 fn host_namespaces(spec: &Value, path: &str, errors: &mut Errors) {
     const IPC_SYSCTLS: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
     for (index, sysctl) in items(&spec["securityContext"]["sysctls"])
@@ -250,8 +250,8 @@ fn host_namespaces(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates user namespaces: `hostUsers: false` excludes host namespaces and block devices, and is required for
-/// `procMount: Unmasked`.
+/// Validates user namespaces. `hostUsers: false` cannot be combined with host namespaces or block devices, and is
+/// required for `procMount: Unmasked`.
 fn user_namespace(spec: &Value, path: &str, errors: &mut Errors) {
     let has_user_namespace = spec["hostUsers"] == false;
     for field in ["hostNetwork", "hostPID", "hostIPC"] {

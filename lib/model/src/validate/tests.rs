@@ -1,5 +1,5 @@
-//! Tests for cross-field status validation: each error is reported on its field, unless the stored object already has
-//! it.
+//! Tests for cross-field status validation. Each error is reported on the field that causes it, unless the stored
+//! object already has the same error.
 
 use serde_json::{Value, json};
 

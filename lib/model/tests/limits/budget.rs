@@ -59,8 +59,8 @@ pub fn cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (result, now() - start)
 }
 
-/// The CPU time that it takes to parse 1.5 MiB of ordinary JSON, or 50 ms if that is longer. CPU time limits are
-/// multiples of this unit, so that they are higher on a slow machine or in an unoptimized build.
+/// The unit of CPU time limits: the CPU time that it takes to parse 1.5 MiB of ordinary JSON, but at least 50 ms.
+/// Because the limits are multiples of this unit, they are higher on a slow machine or in an unoptimized build.
 static UNIT: LazyLock<Duration> = LazyLock::new(|| {
     let json = format!(
         "[{}1]",

@@ -80,7 +80,8 @@ fn alias_expansion_is_bounded() {
             "limit of 2097152 bytes",
         );
     }
-    // An alias of a redefined anchor must resolve to the redefinition, not to the large node that follows it.
+    // The YAML anchor `&a` is defined twice. Each alias `*a` must resolve to the second definition, not to the large
+    // node `&b` that is defined later.
     let redefined = format!("- &a x\n- &a y\n{}- &b {large}\n", "- *a\n".repeat(20_000));
     let (value, _) = capped(10, 32, || parse_yaml(redefined.as_bytes())).expect("small");
     assert_eq!(value[2], "y");

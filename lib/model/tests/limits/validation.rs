@@ -26,7 +26,7 @@ fn many_errors_take_linear_time_and_make_a_short_status() {
         .and_then(|it| it["causes"].as_array());
     assert_eq!(causes.map(Vec::len), Some(MAX_CAUSES));
 
-    // Errors that the stored object already has are ratcheted on update.
+    // Validation ratcheting: an update ignores the errors that the stored object already has.
     let data: Value = (0..30_000).map(|it| (format!("/{it}"), "")).collect();
     let old =
         json!({"metadata": {"name": "a", "namespace": "a", "resourceVersion": "1"}, "data": data});

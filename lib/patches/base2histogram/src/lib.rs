@@ -1,9 +1,9 @@
 //! Minimal replacement for `base2histogram`: the subset that openraft uses.
 //!
 //! openraft records its batch sizes in these histograms. On first use, the original crate fills lookup tables for
-//! sixteen bucket widths, which take 26 MB in every server, although openraft uses only one of the tables. This version
-//! computes a value's bucket instead of looking it up. Like the table that openraft uses, it has four buckets per power
-//! of two, so percentiles are accurate to within 25 %.
+//! sixteen bucket widths. The tables take 26 MB in every server, although openraft uses only one table. This
+//! replacement computes a value's bucket instead of looking it up. It has four buckets per power of two, the same as
+//! the table that openraft uses, so percentiles are accurate to within 25 %.
 //!
 //! Time windows, other bucket widths and ASCII charts are omitted. Only openraft's `runtime-stats` feature needs them,
 //! and that feature is disabled.

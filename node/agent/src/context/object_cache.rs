@@ -159,7 +159,8 @@ impl ObjectCache {
                 tokio::time::timeout(INITIAL_LIST_TIMEOUT, state.wait_for(Option::is_some)).await;
             cached = listed.ok().and_then(|it| it.ok()?.clone());
         }
-        // The watch may lag, so confirm a cache miss with the API server.
+        // The watch may lag behind. If the object is not in the cache, ask the API server before reporting the object
+        // as missing.
         if let Some(Some(object)) = cached {
             return Ok(Some(object));
         }

@@ -18,7 +18,7 @@ pub(crate) struct PodHandle {
 #[derive(Clone)]
 pub(crate) struct PodSnapshot {
     pub pod: Arc<Pod>,
-    /// The pod with its allocated resources in place of the requested ones.
+    /// A copy of the pod in which the requested resources are replaced by the resources that the node has allocated.
     pub allocated: Arc<Pod>,
     pub runtime: Arc<PodRuntime>,
     pub status: Arc<PodStatus>,

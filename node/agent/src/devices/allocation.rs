@@ -1,4 +1,5 @@
-//! Container edits (environment, mounts, device nodes, hooks) that come with allocated devices.
+//! The container edits (environment variables, mounts, device nodes, hooks) that a container needs in order to use its
+//! allocated devices.
 
 use crate::host::kubelet_dir;
 use serde::{Deserialize, Serialize};
@@ -66,8 +67,8 @@ impl ContainerEdits {
         }
     }
 
-    /// Merges the edits that another device plugin returned for the same container. If both contain the same name or
-    /// path, the existing edit is kept.
+    /// Merges the edits that another device plugin returned for the same container. If `self` and `other` contain the
+    /// same name or path, the edit in `self` is kept.
     pub fn merge(&mut self, other: &ContainerEdits) {
         for (own, others) in [
             (&mut self.environment, &other.environment),
@@ -80,7 +81,7 @@ impl ContainerEdits {
                         name,
                         first_value,
                         value,
-                        "two device plugins set conflicting values; keeping the first"
+                        "two device plugins set conflicting values for a container setting; keeping the first value"
                     );
                 }
             }

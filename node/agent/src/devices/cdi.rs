@@ -16,7 +16,7 @@ pub(crate) const DIRECTORIES: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
 /// Size limit of a CDI spec file. The largest spec files, which describe GPUs, are tens of kilobytes in size.
 const FILE_MAX_BYTES: u64 = 4 << 20;
 
-/// The supported `containerEdits` fields. Any other field prevents the container from starting.
+/// The supported `containerEdits` fields. If a CDI spec uses any other field, the container fails to start.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Edits {

@@ -1,10 +1,11 @@
 //! Device manager: implements the kubelet's device plugin API.
 //!
-//! A plugin registers on the node's socket (`registration`), and the node then calls it (`plugin`).
-//! `trireme_node_lifecycle::devices` selects the devices. Allocations are checkpointed in the pod directory, so they
-//! survive an agent restart.
+//! A plugin registers on the node agent's socket (see `registration`), and the agent then calls the plugin (see
+//! `plugin`). `trireme_node_lifecycle::devices` selects the devices. Allocations are checkpointed in the pod directory,
+//! so they survive an agent restart.
 //!
-//! `dra` handles Dynamic Resource Allocation. Both mechanisms can refer to CDI devices (`cdi`).
+//! The `dra` module handles Dynamic Resource Allocation (DRA). Both device plugins and DRA drivers can refer to CDI
+//! devices (see `cdi`).
 
 mod allocation;
 pub(crate) mod cdi;
@@ -89,7 +90,7 @@ fn resources_checkpoint(data: &Path) -> PathBuf {
 }
 
 impl Devices {
-    /// Restores the device allocations that the previous agent checkpointed.
+    /// Restores the device allocations that the agent checkpointed before it restarted.
     pub fn open(data: &Path, now: Timestamp) -> Devices {
         let mut state = State::default();
         let resources: Option<Vec<String>> = checkpoint::read_json(&resources_checkpoint(data));
@@ -211,7 +212,7 @@ impl Devices {
         Ok(devices)
     }
 
-    /// Waits for the plugin to register again if the pod already has devices from it.
+    /// If the pod already has devices from a device plugin, waits for that plugin to register again.
     async fn wait_for_plugin(&self, request: &DeviceRequest<'_>) {
         let mut updates = self.updates.subscribe();
         let registered = async {
@@ -305,7 +306,7 @@ impl Devices {
         self.updates.send_modify(|count| *count += 1);
     }
 
-    /// Checkpoints the resource names, so that the next agent knows which plugins to expect.
+    /// Checkpoints the resource names, so that after a restart the agent knows which plugins should register again.
     fn save_resources(&self, state: &State) {
         let resources: Vec<&String> = state.ledger.resources().collect();
         if let Err(error) = checkpoint::write_json(&resources_checkpoint(&self.data), &resources) {

@@ -128,8 +128,8 @@ impl Plugin {
         Ok(DeviceStream(stream.await?))
     }
 
-    /// Calls `GetPreferredAllocation` to ask which of the `free` devices the plugin would choose in addition to the
-    /// `reusable` devices, which the container gets in any case. The result is advisory.
+    /// Calls `GetPreferredAllocation` to ask the plugin which of the `free` devices it prefers. The container gets the
+    /// `reusable` devices in any case, and the plugin chooses the rest. The result is advisory.
     pub async fn preferred_allocation(
         &self,
         reusable: &DeviceIds,

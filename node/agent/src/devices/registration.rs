@@ -39,8 +39,8 @@ struct Registrar {
     shutdown: CancellationToken,
 }
 
-/// Returns a short path to a socket in the plugin directory. Socket paths are limited to 108 bytes, which the
-/// directory's real path may exceed.
+/// Returns a short path, through `/proc/self/fd`, to a socket in the plugin directory. Socket paths are limited to 108
+/// bytes, and the directory's real path may be longer than that.
 fn short_socket_path(directory: &File, name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())
 }
@@ -213,8 +213,8 @@ async fn notify_change(manager: &DeviceManager, resource: &str) {
     manager.context.node_changed.notify_one();
 }
 
-/// Removes resources whose plugins did not register again, after their zero capacity has been reported to the API
-/// server.
+/// Removes the resources whose plugins did not register again. Call this after the node status has reported zero
+/// capacity for these resources to the API server.
 pub(crate) async fn remove_expired(manager: &DeviceManager, resources: &[String]) {
     if resources.is_empty() {
         return;

@@ -47,8 +47,9 @@ impl PodDirectory {
         self.root.join("volumes")
     }
 
-    /// Returns the directory that records where the volumes of the pod's PVCs are. It is separate from the `volumes`
-    /// directory because `volumes` is deleted recursively with the pod, and the data on a PVC must outlive the pod.
+    /// Returns the directory that records the location of each PVC volume of the pod. This directory is separate from
+    /// the `volumes` directory, because `volumes` is deleted recursively with the pod, whereas the data on a PVC must
+    /// outlive the pod.
     pub fn claims(&self) -> PathBuf {
         self.root.join("claims")
     }
@@ -143,7 +144,7 @@ fn max_log_files() -> u32 {
     trireme_container::LogSpec::at("").max_files
 }
 
-/// A pod left by the previous agent: its UID and, if readable, its checkpoint.
+/// A pod that the agent recorded on disk before it restarted: the pod's UID and, if readable, the pod's checkpoint.
 pub(crate) type Record = (String, Option<(Pod, PodRuntime)>);
 
 /// Loads the checkpoint of every pod directory.

@@ -22,7 +22,8 @@ pub(crate) struct LogOptions {
     pub stream: Option<&'static str>,
 }
 
-/// Parses a CRI log line into timestamp, stream, a flag that is true for a full line, and text.
+/// Parses a CRI log line into four parts: the timestamp, the stream, a flag that is false for a partial line, and the
+/// text.
 fn parse_line(line: &[u8]) -> Option<(&[u8], &[u8], bool, &[u8])> {
     let mut parts = line.splitn(4, |byte| *byte == b' ');
     let (time, stream, tag) = (parts.next()?, parts.next()?, parts.next()?);
@@ -101,7 +102,7 @@ fn files(path: &Path) -> Vec<PathBuf> {
     found.into()
 }
 
-/// Returns the offset of the last `lines` lines of a file, and the number of lines found.
+/// Returns the byte offset at which the last `lines` lines of a file start, and the number of lines found.
 fn tail_offset(file: &mut File, lines: usize) -> io::Result<(u64, usize)> {
     let mut end = file.seek(SeekFrom::End(0))?;
     let mut found = 0;

@@ -1,11 +1,12 @@
 //! Path translation for `/var/lib/kubelet`, the directory that the node shares with device plugins and CSI drivers.
 //!
-//! Manifests hard-code that path, but several nodes can share a machine, each with its own data directory. Paths below
-//! `/var/lib/kubelet` are therefore mapped to this node's data directory, and paths passed to drivers are mapped back.
+//! The manifests of plugins and drivers hard-code that path, but several nodes can share a machine, and each node has
+//! its own data directory. Paths below `/var/lib/kubelet` are therefore mapped to this node's data directory. Paths
+//! that the agent passes to a driver are mapped back to `/var/lib/kubelet`.
 
 use std::path::{Path, PathBuf};
 
-/// The path that manifests use.
+/// The kubelet directory as it appears in the manifests of device plugins and CSI drivers.
 const KUBELET_DIR: &str = "/var/lib/kubelet";
 
 /// Translates a path from a manifest or plugin to the host path. `data` is the node's data directory.

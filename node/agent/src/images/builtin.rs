@@ -15,8 +15,8 @@ const PROXY_BINARY: &str = "trireme-proxy";
 const PILOT_AGENT_ALIAS: &str = "pilot-agent";
 /// Tools for inspecting a proxy's certificates. Each is included if the host has it.
 const TOOLS: [&str; 5] = ["sh", "cat", "grep", "ls", "openssl"];
-/// Symlinks from the conventional certificate paths to the paths where an injected sidecar proxy writes its
-/// certificates.
+/// Symlinks in the proxy image. Each pair is a conventional certificate path and its target, the file to which an
+/// injected sidecar proxy writes the certificate.
 const CERTIFICATES: [(&str, &str); 2] = [
     ("/etc/certs/cert-chain.pem", "/dev/shm/cert-chain.pem"),
     ("/etc/certs/root-cert.pem", "/dev/shm/root-cert.pem"),
@@ -26,7 +26,8 @@ const SELF_EXE: &str = "/proc/self/exe";
 /// The user that the proxy runs as. Its traffic is exempt from interception.
 const PROXY_USER: (&str, u32) = ("istio-proxy", trireme_network::intercept::PROXY_USER);
 
-/// Returns the `trireme-proxy` binary next to `executable`, or else this executable.
+/// Returns the path of the `trireme-proxy` binary in the same directory as `executable`. If that binary is missing,
+/// returns the path of the running executable.
 pub(crate) fn proxy_binary(executable: &Path) -> PathBuf {
     let standalone = Some(executable.with_file_name(PROXY_BINARY));
     standalone
@@ -35,8 +36,8 @@ pub(crate) fn proxy_binary(executable: &Path) -> PathBuf {
 }
 
 /// Builds the image `trireme.local/proxy`. The image contains the `trireme-proxy` binary from the directory of
-/// `executable` or, if that binary is missing, this executable. It also contains the host's shared libraries that the
-/// binary needs. With either binary, the first argument in a pod's `args` is `proxy`: `proxy sidecar` or `proxy
+/// `executable` or, if that binary is missing, the running executable. The image also contains the host's shared
+/// libraries that the chosen binary needs. Both binaries take the same `args` in a pod spec: `proxy sidecar` or `proxy
 /// router`.
 ///
 /// # Errors

@@ -35,7 +35,7 @@ fn no_such_builtin(image: &str, available: &[Image]) -> String {
         .collect();
     names.sort_unstable();
     format!(
-        "{image:?} does not exist: {} images are built in, and this node has {}",
+        "image {image:?} does not exist: {} is reserved for built-in images, and this node has only {}",
         BUILTIN_PREFIX.trim_end_matches('/'),
         names.join(", ")
     )
@@ -120,7 +120,7 @@ impl Images {
         };
         let builtin = image.starts_with(BUILTIN_PREFIX);
         match (present, policy) {
-            // Built-in images have no registry to check.
+            // Built-in images exist in no registry, so the pull policy `Always` does not apply to them.
             (Some(present), "Always") if !builtin => {
                 tracing::debug!(
                     image,
@@ -213,7 +213,7 @@ pub(crate) async fn pull_secrets(
         .spec
         .iter()
         .flat_map(|spec| spec.image_pull_secrets.iter().flatten())
-        // Helm charts often leave the name empty when there is no secret.
+        // Skip entries with an empty name. Helm charts often generate such an entry when no pull secret is configured.
         .filter(|secret| !secret.name.is_empty());
     for secret in names {
         let reference = Reference {
@@ -279,8 +279,8 @@ mod tests {
         ];
         assert_eq!(
             no_such_builtin("trireme.local/nosuch", &available),
-            "\"trireme.local/nosuch\" does not exist: trireme.local images are built in, and this node has \
-             trireme.local/hello:latest, trireme.local/proxy:latest"
+            "image \"trireme.local/nosuch\" does not exist: trireme.local is reserved for built-in images, and \
+             this node has only trireme.local/hello:latest, trireme.local/proxy:latest"
         );
     }
 

@@ -16,7 +16,8 @@ use trireme_model::kinds;
 /// How long an authorization decision is cached. The value matches the kubelet's TTL for denials. Caching prevents
 /// frequent metrics scrapes from putting load on the API server.
 const CACHE_TTL: Duration = Duration::from_secs(30);
-/// Maximum number of cached decisions. While the cache is full, an uncached token is reviewed on every request.
+/// Maximum number of cached decisions. While the cache is full, a token that is not in the cache is sent to the API
+/// server for review on every request.
 const MAX_CACHE_ENTRIES: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -213,7 +213,8 @@ struct Lines {
 }
 
 impl Lines {
-    /// Reads one chunk. Returns whether any data was read and whether the byte limit allows more output.
+    /// Reads one chunk. Returns two flags: whether any data was read, and whether the request's byte limit allows more
+    /// output.
     fn read(&mut self, formatter: &mut Formatter, out: &mut Vec<u8>) -> io::Result<(bool, bool)> {
         let mut buffer = vec![0; CHUNK_BYTES];
         let count = self.file.read(&mut buffer)?;
@@ -231,7 +232,8 @@ impl Lines {
         }
         self.rest.drain(..begin);
         if self.rest.len() > LINE_MAX_BYTES {
-            // The shim splits log lines at a much smaller size, so this line is not valid log output. Discard it.
+            // The shim splits log lines at a much smaller size than `LINE_MAX_BYTES`, so a line this long is not valid
+            // log output. Discard the line.
             self.rest.clear();
         }
         Ok((true, true))

@@ -79,7 +79,7 @@ fn seconds(cpu_ns: u64) -> f64 {
 }
 
 /// Renders `/metrics`: the agent's own metrics and the resource usage of containers. Container usage is included for
-/// compatibility with the first Trireme release, which serves it only at this path.
+/// compatibility with the first Trireme release, in which `/metrics` is the only path that serves container usage.
 pub(crate) fn agent(usage: &UsageSnapshot) -> String {
     let mut page = Page::new(usage.at);
     let containers = usage

@@ -29,7 +29,7 @@ impl NodeNetwork {
             && (self.ipv6.borrow().is_some() || self.context.config.internal_ip.is_ipv4())
     }
 
-    /// Waits until the node has its pod CIDRs. Returns the IPv4 one, or `None` in an IPv6-only cluster.
+    /// Waits until the node has its pod CIDRs. Returns the IPv4 pod CIDR, or `None` in an IPv6-only cluster.
     pub async fn pod_cidr(&self) -> Option<Cidr> {
         let (mut range, mut ipv6) = (self.ipv4_pod_cidr.subscribe(), self.ipv6.subscribe());
         while !self.has_pod_cidrs() {
@@ -64,8 +64,8 @@ impl NodeNetwork {
         Ok(Addresses { first, second })
     }
 
-    /// Returns the address pool for a CIDR. If the cached pool is for another CIDR, rebuilds it from the existing pod
-    /// networks.
+    /// Returns the address pool for a CIDR. If the cached pool belongs to another CIDR, builds a new pool from the
+    /// addresses of the existing pod networks.
     fn pool_of<'a, A: Address>(
         &self,
         cached: &'a mut Option<AddressPool<A>>,
@@ -110,8 +110,8 @@ pub(crate) async fn watch_pod_cidrs(
     loop {
         let current = node.borrow_and_update().clone();
         if let Some(current) = &current {
-            // Apply the IPv6 CIDR first, so that a pod that is waiting for the IPv4 CIDR gets an address in both IP
-            // families.
+            // Apply the IPv6 CIDR before the IPv4 CIDR. A pod that is waiting for the IPv4 CIDR then finds both CIDRs
+            // when it resumes, and gets an address in both IP families.
             ipv6::update_from_node(&network, current).await;
         }
         let text = current.and_then(|node| ipv4_pod_cidr(&node));

@@ -23,7 +23,7 @@ pub(crate) struct Ipv6Cidrs {
 }
 
 impl Ipv6Cidrs {
-    /// Parses the comma-separated CIDRs, in field order.
+    /// Parses three comma-separated CIDRs in the order `pods`, `cluster`, `services`.
     fn read(text: &str) -> Option<Ipv6Cidrs> {
         let mut ranges = text.split(',').map(|range| range.parse().ok());
         Some(Ipv6Cidrs {
@@ -110,7 +110,8 @@ mod tests {
         assert_eq!(ipv6.pods.to_string(), "fd42:0:0:1::/64");
         assert_eq!(ipv6.cluster.to_string(), "fd42::/56");
         assert_eq!(ipv6.services.to_string(), "fd43::/112");
-        // Both the pod CIDR and the annotation are required. They are written together.
+        // Both the IPv6 pod CIDR and the annotation are required. The control plane writes them to the Node object
+        // together.
         assert_eq!(cidrs_from_node(&node(&both[..1], annotation)), None);
         assert_eq!(cidrs_from_node(&node(&both, json!({}))), None);
         assert_eq!(Ipv6Cidrs::read("fd42:0:0:1::/64,fd42::/56"), None);

@@ -64,8 +64,8 @@ pub(crate) async fn run(manager: Arc<EvictionManager>, shutdown: CancellationTok
             () = tokio::time::sleep(manager.context.config.eviction_period) => {}
             () = shutdown.cancelled() => return,
         }
-        // Scanning files is expensive, so the delay is proportional to the last scan: a scan of 1 s delays the next by
-        // 20 s.
+        // Scanning files is expensive, so the delay before the next scan is proportional to the duration of the last
+        // scan. For example, a scan that takes 1 s is followed by a delay of 20 s.
         if last_scan.0.elapsed() >= last_scan.1 * SCAN_BACKOFF_FACTOR {
             let started = Instant::now();
             evict_over_storage_limit(&manager).await;
@@ -91,8 +91,8 @@ async fn evict_over_storage_limit(manager: &Arc<EvictionManager>) {
     }
 }
 
-/// Evicts one pod if an eviction threshold is met. If no pod can be evicted for one eviction signal, the next signal is
-/// tried.
+/// Evicts one pod if an eviction threshold is met. If no pod can be evicted to relieve the shortage for an eviction
+/// signal, tries the next signal whose threshold is met.
 async fn relieve_pressure(manager: &Arc<EvictionManager>) {
     let observations = observe_signals(&manager.context.config.data);
     for shortage in manager.context.config.eviction.shortages(&observations) {

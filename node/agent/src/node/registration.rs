@@ -27,8 +27,8 @@ use trireme_node_lifecycle::eviction::Signal;
 
 /// The namespace of node Leases.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// Lease renewal interval. A node is considered lost after 10 s without a heartbeat, which tolerates four failed
-/// renewals.
+/// Lease renewal interval. A node is considered lost after 10 s without a heartbeat, so with this interval the node
+/// survives four consecutive failed renewals.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// If a Lease renewal takes longer than this delay, a second request is sent to another API server. This delay plus
 /// `LEASE_RENEW_INTERVAL` equals half of the lease duration.
@@ -305,7 +305,8 @@ async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
                     .await
                 {
                     Ok(node) => Ok(node),
-                    // Changing the labels may be forbidden, but the status can still be updated.
+                    // The node may not be authorized to change its labels. Continue anyway, because the node can still
+                    // update its status.
                     Err(error) if error.is_forbidden() => {
                         tracing::warn!(%error, "failed to update the node's labels");
                         Ok(node)
@@ -528,8 +529,8 @@ async fn renew_lease(context: &NodeContext) -> Result<Value, trireme_client::Err
     }
 }
 
-/// Returns true if the node lifecycle controller set `Ready` to `Unknown` after missed heartbeats. The status must then
-/// be written immediately, not at the next report.
+/// Returns true if the node lifecycle controller set the `Ready` condition to `Unknown` after missed heartbeats. The
+/// agent must then write the status immediately instead of waiting for the next periodic status report.
 fn is_marked_unknown(node: &Node) -> bool {
     let conditions = node
         .status
@@ -543,7 +544,8 @@ fn is_marked_unknown(node: &Node) -> bool {
 }
 
 /// Returns the changes to `status.allocatable` that make each extended resource, such as `example.com/dongle`, equal to
-/// its value in `status.capacity`. A resource that was removed from the capacity maps to null.
+/// its value in `status.capacity`. For a resource that was removed from `status.capacity`, the returned value is null,
+/// which removes the resource from `status.allocatable`.
 fn extended_resources(node: &Node) -> BTreeMap<String, Value> {
     let Some(status) = &node.status else {
         return BTreeMap::new();
@@ -593,7 +595,7 @@ pub(crate) async fn watch_node(
                 }
                 Err(error) => tracing::warn!(%error, "failed to parse this node's Node object"),
             },
-            // The status task registers the node again.
+            // The Node object was deleted. Notify the status update task, which registers the node again.
             Some(Change::Delete(_)) => {
                 sender.send_replace(None);
                 context.node_changed.notify_one();
@@ -610,8 +612,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_renewal_is_hedged_and_not_cancelled() {
-        // Each case has the response times of the first and the second server in seconds, whether the node fails over,
-        // and the number of seconds until the renewal completes.
+        // Each test case consists of: the response times of the first and the second API server in seconds; whether the
+        // node fails over to the second server; and the number of seconds until the renewal completes.
         for (delays, moves, expected) in
             [([1, 1], false, 1), ([60, 1], true, 4), ([5, 60], true, 5)]
         {

@@ -13,8 +13,8 @@ use std::time::Duration;
 use trireme_container::{ContainerError, ContainerState, ContainerStatus, Exit};
 use trireme_node_lifecycle::{Instance, Report, SandboxState, StartFailure};
 
-/// Interval for polling the state of a container that the previous agent process was still starting. `MAX_POLLS`
-/// intervals add up to the runtime's start timeout.
+/// Interval for polling the state of a container that the previous agent process was still starting. Polling stops
+/// after `MAX_POLLS` intervals, which equals the runtime's start timeout.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLLS: u32 = 3000;
 
@@ -35,7 +35,7 @@ impl Worker {
         let any_live = found.values().any(is_live);
         self.adopt_sandbox(inventory, any_live).await;
         if !any_live && self.sandbox.is_none() {
-            // After a reboot, the volumes are not mounted either.
+            // A reboot also removes the mounts of the pod's volumes, so report the volumes as lost.
             self.observe(Report::VolumesLost);
         }
         volumes::csi::expand::watch_claims(&self.manager.volumes, &self.pod);

@@ -101,8 +101,8 @@ pub(crate) fn pod_limits(pod: &Pod) -> Limits {
         .chain(spec.init_containers.iter().flatten())
         .map(limits)
         .collect();
-    // Init containers do not run together with the app containers, so including them overestimates the limit. The sum
-    // is used anyway because it is never too small.
+    // The sum includes the init containers. They do not run at the same time as the app containers, so the sum
+    // overestimates the pod's limit. This is acceptable, because the limit only has to be large enough.
     let sum = |of: &dyn Fn(&Limits) -> Option<u64>| -> Option<u64> {
         all.iter()
             .map(of)
@@ -230,8 +230,9 @@ fn volume_mounts(
             (MountSource::Layers { layers, sub_path }, true)
         } else if volumes::claim::is_claim(volume) {
             let found = volumes::claim::resolved(directory, &volume.name).ok_or_else(missing)?;
-            // The container lists a block volume in `volumeMounts`. Only an ephemeral container can reach this point,
-            // because ephemeral containers are added after the pod's volumes were checked for this error.
+            // The container lists a block volume in `volumeMounts`, which is an error. This can happen only for an
+            // ephemeral container. All other containers were checked for this error together with the pod's volumes,
+            // and ephemeral containers are added after that check.
             if found.block {
                 let message = volumes::block::mode_mismatch(&mount.name, true);
                 return Err(StartFailure::Config(message));
@@ -265,8 +266,8 @@ fn non_conflicting(existing: &[Mount], mut edits: Vec<Mount>) -> Vec<Mount> {
     edits
 }
 
-/// Returns the mounts that every container gets by default, omitting those whose destination is already used by one of
-/// the container's own mounts.
+/// Returns the mounts that every container gets by default. A default mount is omitted if the container has its own
+/// mount at the same destination.
 fn default_mounts(
     container: &Container,
     directory: &PodDirectory,

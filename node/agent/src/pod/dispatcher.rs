@@ -78,7 +78,7 @@ pub(crate) struct Dispatcher {
     index: PodIndexWriter,
     pub statics: StaticPods,
     workers: JoinSet<String>,
-    /// Pods with an unreadable checkpoint whose volumes still have to be removed.
+    /// The UIDs of the pods whose checkpoint is unreadable and whose volumes still have to be removed.
     orphaned_dirs: Vec<String>,
     /// Background tasks, which are awaited at shutdown.
     pub background: JoinSet<()>,
@@ -136,8 +136,8 @@ pub(crate) async fn run(
                     // server.
                     if let Some(list) = listed.take() {
                         dispatcher.remove_orphans(&list).await;
-                        // Start admitting resizes only after the initial list is complete. An earlier resize could take
-                        // capacity that a pod later in the list needs.
+                        // Start admitting resizes only after the initial list of pods is complete. A resize that was
+                        // admitted earlier could take node capacity that a pod later in the list needs.
                         let watch = resize::run(manager.clone(), shutdown.clone());
                         dispatcher.background.spawn(watch);
                     }
@@ -193,7 +193,8 @@ impl Dispatcher {
                 }
             }
         }
-        // A container without a checkpoint was being removed when the previous agent stopped.
+        // Remove the containers whose pod has no checkpoint. Such a container was being removed when the previous agent
+        // process stopped.
         for (uid, containers) in &inventory.containers {
             if adopted.contains(uid) {
                 continue;
@@ -249,7 +250,7 @@ impl Dispatcher {
             .addresses()
             .second
             .map(|ip| ip.to_string());
-        // A pod whose checkpoint was lost keeps the start time in its status.
+        // If the pod's checkpoint was lost, reuse the start time from the pod's status in the API server.
         let reported = pod
             .status
             .as_ref()

@@ -189,7 +189,7 @@ async fn from_source(
     if let Some(selector) = &source.file_key_ref {
         return from_file(pod, selector, sources.directory).map_err(|cause| {
             let FileKeySelector { key, path, volume_name, .. } = selector;
-            format!("environment variable key {key:?} of file {path:?} in volume {volume_name:?}: {cause}")
+            format!("failed to read environment variable key {key:?} from file {path:?} in volume {volume_name:?}: {cause}")
         });
     }
     if let Some(selector) = &source.resource_field_ref {

@@ -94,7 +94,8 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
                         context
                             .report(Report::DevicesAllocated(health.clone()))
                             .await;
-                        // Pick up health changes that the plugin reported in the meantime.
+                        // Report any change in device health that the device plugin has sent since the devices were
+                        // allocated.
                         let current_health = devices.health(&context.uid);
                         if current_health != health {
                             context.report(Report::DeviceHealth(current_health)).await;
@@ -398,7 +399,8 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         created.map_err(|error| error.to_string())
     };
     let (network, sandbox) = if first_user.is_some() {
-        // The pod's user namespace must own its network namespace, so create the sandbox first.
+        // The pod's network namespace must be owned by the pod's user namespace. The sandbox creates the user
+        // namespace, so create the sandbox before the network.
         let sandbox = sandbox.await?;
         (network(sandbox.network()).await, Ok(sandbox))
     } else {

@@ -16,8 +16,8 @@ use crate::context::NodeContext;
 
 /// Poll interval for the manifest directory. Polling is cheap, because a poll only lists a few files.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a pod keeps running after its manifest becomes invalid, since the file may be in the middle of an edit. The
-/// value is the kubelet's.
+/// How long a static pod keeps running after its manifest becomes invalid. The delay is needed because someone may
+/// still be editing the file. The value matches the kubelet.
 const INVALID_FILE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Size limit of a manifest, the same as for an API object.
 const MAX_BYTES: u64 = 1536 * 1024;
@@ -137,8 +137,8 @@ impl Watcher {
             let is_unchanged = file.stamp.as_ref() == Some(&stamp);
             file.stamp = Some(stamp);
             file.is_loaded &= is_unchanged;
-            // Retry an invalid file even if it is unchanged, because it may have been rejected for a conflict with
-            // another file.
+            // Load an invalid file again even if it is unchanged. The file may have been rejected for a conflict with
+            // another file, and that conflict may have been resolved since.
             if (is_unchanged || is_first) && !file.is_loaded {
                 self.load(&path).await?;
             }

@@ -82,7 +82,8 @@ async fn admit_pending(manager: &PodManager) {
         {
             continue;
         }
-        // Wait for the allocation to be recorded, so that it counts when the next resize is evaluated.
+        // Wait until the pod worker has recorded the new allocation, so that the allocation counts against the node's
+        // capacity when the next resize is evaluated.
         let mut snapshot = handle.snapshot.clone();
         let recorded =
             snapshot.wait_for(|snapshot| snapshot.runtime.allocated.as_ref() == Some(&requested));
@@ -150,7 +151,8 @@ fn try_apply_resize(
             updates.push((name, *attempt, id, effective_limits(&context.pod, spec)));
         }
     }
-    // Check all containers first, to avoid a partially resized pod.
+    // Check the new limits of all containers before applying any of them, so that a rejected limit does not leave the
+    // pod partially resized.
     for (name, _, id, limits) in &updates {
         if let Some(status) = runtime.status(id).map_err(text)? {
             let subject = format!("container {name:?}");

@@ -24,7 +24,7 @@ pub(crate) struct StaticPods {
     /// True once the initial scan of the manifest directory is complete. After that, a static pod without a manifest
     /// file is considered removed.
     is_listed: bool,
-    /// Pods that start once the previous pod with the same name has terminated.
+    /// Static pods that are waiting to start until the previous static pod with the same name has terminated.
     waiting: BTreeMap<Name, Pod>,
     /// The mirror pods in the API server.
     mirrors: BTreeMap<Name, Arc<Value>>,
@@ -90,7 +90,8 @@ impl Dispatcher {
         let now = trireme_client::now();
         let mut runtime =
             PodRuntime::new(&self.manager.context.config.internal_ip.to_string(), now);
-        // Static pods skip the resource check, because they take precedence on the node.
+        // Static pods skip the admission check for free node resources, because they take precedence over the other
+        // pods on the node.
         if let Err(outcome) = self.check_security(&pod) {
             self.reject(&pod, &mut runtime, outcome);
         }

@@ -1,4 +1,5 @@
-//! Pod status writer: patches a pod's latest status when it differs from the API server's, retrying until it succeeds.
+//! Pod status writer: when a pod's latest status differs from the status in the API server, patches the Pod object. The
+//! patch is retried until it succeeds.
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Map, Value, json};
@@ -14,13 +15,14 @@ use trireme_model::{ambient, kinds, resize};
 pub(crate) const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// How long the write of a `Pending` status is delayed. Most pods are running before the delay ends, so the `Pending`
-/// status is never written. Skipping it saves a write, and keeps writes of obsolete statuses from delaying writes of
-/// current statuses. The delay is too short for users to notice.
+/// How long the write of a `Pending` status is delayed. Most pods are running before the delay ends, so their `Pending`
+/// status is never written. This saves one API request per pod, and other status writes do not have to wait behind a
+/// status that is already obsolete. The delay is too short for users to notice.
 const PENDING_STATUS_DELAY: Duration = Duration::from_millis(200);
 
-/// How long the write of an unready status is delayed after the image of a ready pod changes. The Kubernetes kubelet
-/// reports no status while it replaces the container, so clients expect the pod to stay ready during the change.
+/// When the image of a ready pod changes, the pod is briefly unready. The write of that unready status is delayed by
+/// this duration. The Kubernetes kubelet reports no status while it replaces the container, so clients expect the pod
+/// to stay ready during the change.
 const IMAGE_CHANGE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Status fields that only the node sets. They are removed when the new status omits them.
@@ -291,7 +293,8 @@ fn changed_conditions(old: Option<&Value>, new: &Value) -> Option<Value> {
             continue;
         }
         let mut condition = condition;
-        // A strategic merge patch keeps the fields that it omits, so clear them explicitly with null.
+        // A strategic merge patch leaves omitted fields unchanged. To remove a field that the new condition no longer
+        // has, set the field to null.
         for key in ["reason", "message"] {
             if condition.get(key).is_none() && before.is_some_and(|b| b.get(key).is_some()) {
                 condition[key] = Value::Null;

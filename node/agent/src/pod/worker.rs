@@ -26,8 +26,8 @@ use trireme_node_lifecycle::{
 /// Capacity of a worker's mailbox. Senders block when it is full, which cannot deadlock because the worker never waits
 /// for a sender.
 const MAILBOX_CAPACITY: usize = 256;
-/// Limit on the number of times that the worker plans and starts actions in a row without a new message. A pod normally
-/// needs at most ten rounds.
+/// Limit on the number of consecutive sync rounds without a new message. In each round, the worker plans actions and
+/// starts them. A pod normally needs at most ten rounds.
 const MAX_SYNC_ROUNDS: u32 = 100;
 /// Delay before retrying a failed volume refresh.
 const REFRESH_RETRY_S: i64 = 10;
@@ -36,7 +36,7 @@ const REFRESH_RETRY_S: i64 = 10;
 pub(crate) struct Worker {
     pub manager: Arc<PodManager>,
     pub pod: Arc<Pod>,
-    /// The pod with its allocated resources.
+    /// A copy of the pod in which the requested resources are replaced by the resources that the node has allocated.
     pub allocated_pod: Arc<Pod>,
     pub uid: String,
     pub runtime: PodRuntime,
@@ -51,7 +51,7 @@ pub(crate) struct Worker {
     mailbox: mpsc::Receiver<PodMessage>,
     snapshot: watch::Sender<PodSnapshot>,
     status: Option<StatusWriter>,
-    /// Used instead of `status` for a static pod.
+    /// For a static pod, writes the status to the mirror pod. It is used instead of the `status` writer.
     mirror: Option<Mirror>,
     saved: Option<PodRuntime>,
     refreshing: bool,
@@ -72,7 +72,7 @@ impl Worker {
         shutdown: CancellationToken,
     ) -> (PodHandle, Worker) {
         let pod = Arc::new(pod);
-        // An admitted pod is allocated the resources that it requests.
+        // When a pod is first admitted, its allocated resources equal its requested resources.
         let requested = || Allocation::of(&pod);
         runtime.allocated.get_or_insert_with(requested);
         let allocated_pod = resize::allocated_pod(&pod, &runtime);
@@ -279,7 +279,8 @@ impl Worker {
         }
     }
 
-    /// Checkpoints the runtime state. Probe counters are omitted to avoid a write after every probe.
+    /// Checkpoints the runtime state. Probe counters are omitted from the checkpoint, because they would cause a disk
+    /// write after every probe.
     fn save(&mut self) {
         let mut persistent = self.runtime.clone();
         for record in persistent.containers.values_mut() {

@@ -34,7 +34,8 @@ pub(crate) async fn profile(
         Profile::Named(name) => Ok(Some(name)),
         Profile::Default if !is_privileged => default_profile(data).await.map(Some),
         Profile::Unspecified if !is_privileged && machine::security_modules().app_armor => {
-            // As with containerd, pods that request no profile still run on a host without the AppArmor tools.
+            // On a host without the AppArmor tools, a pod that requests no profile still runs, as it does with
+            // containerd. Log a warning once.
             static WARNED: Once = Once::new();
             let warn_once = |cause: &String| {
                 WARNED.call_once(|| {
@@ -51,8 +52,8 @@ pub(crate) async fn profile(
 }
 
 /// Loads the default profile into the kernel if necessary, and returns the profile's name. Each agent process loads the
-/// profile once, because an earlier release may have loaded a different version. The profile is loaded again if it has
-/// been removed from the kernel.
+/// profile once even if the kernel already has it, because an earlier Trireme release may have loaded a different
+/// version. The profile is loaded again if it has been removed from the kernel.
 async fn default_profile(data: &Path) -> Result<String, String> {
     static LOADED: Mutex<bool> = Mutex::const_new(false);
     let mut loaded = LOADED.lock().await;
@@ -65,9 +66,9 @@ async fn default_profile(data: &Path) -> Result<String, String> {
     Ok(DEFAULT_PROFILE_NAME.to_owned())
 }
 
-/// Returns true if the profile is definitely not loaded. Returns false if the check is not possible, because the
-/// kernel's list is unreadable or because the profile is namespaced or stacked. If such a profile is in fact missing,
-/// the container start fails later.
+/// Returns true if the profile is definitely not loaded. Returns false if the check is not possible, either because the
+/// kernel's list of profiles is unreadable or because the profile is namespaced or stacked. If a profile that could not
+/// be checked is missing, the container fails to start later.
 fn is_missing(name: &str) -> bool {
     let is_plain = !name.starts_with(':') && !name.contains("//&");
     is_plain && std::fs::read_to_string(PROFILES).is_ok_and(|list| !is_listed(&list, name))

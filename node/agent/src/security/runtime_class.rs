@@ -3,7 +3,7 @@
 use trireme_client::Client;
 use trireme_model::kinds;
 
-/// Common handler names for the default runtime, the only one that this node has.
+/// The RuntimeClass handler names that commonly refer to the default container runtime. This node has no other runtime.
 pub(crate) const HANDLERS: [&str; 3] = ["", "runc", "youki"];
 
 /// Fails if the pod's RuntimeClass has an unsupported handler. Admission has already checked that the class existed

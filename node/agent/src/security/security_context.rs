@@ -6,7 +6,7 @@ use trireme_container::{ContainerState, PidNamespace, Runtime, Seccomp, User};
 use trireme_image::Image;
 use trireme_node_lifecycle::StartFailure;
 
-/// The kubelet's directory for `Localhost` seccomp profiles, where other tools install them.
+/// The kubelet's directory for `Localhost` seccomp profiles. Other tools install the profiles in this directory.
 const SECCOMP_PROFILES: &str = "/var/lib/kubelet/seccomp";
 
 pub(crate) struct Identity {
@@ -63,8 +63,8 @@ pub(crate) fn identity(
         .and_then(|gid| u32::try_from(gid).ok())
         .unwrap_or(resolved.gid);
     let strict = pod_context.supplemental_groups_policy.as_deref() == Some("Strict");
-    // Add the primary group to the supplementary groups. Otherwise a process could leave the group by running a setgid
-    // binary, and then bypass file permissions that deny access to the group.
+    // Add the primary group to the supplementary groups. Otherwise a process could drop its primary group by running a
+    // setgid binary. The process could then read or write files whose permissions deny access to members of that group.
     let mut groups = vec![gid];
     if !strict {
         groups.extend(resolved.supplemental_gids.iter().filter(|it| **it != gid));

@@ -15,7 +15,8 @@ use trireme_container::{PodSandbox, SeLinux};
 use trireme_node_lifecycle::lsm::labels::{self, Categories, Label, Policy};
 
 const CONFIG: &str = "/etc/selinux/config";
-/// Contexts file of a container policy that is installed in addition to the host's policy.
+/// The contexts file of an SELinux policy for containers that is installed separately from the host's main SELinux
+/// policy.
 const CONTAINER_CONTEXTS: &str = "/usr/share/containers/selinux/contexts";
 /// Writing a label to this file succeeds only if the label is valid under the loaded SELinux policy.
 const CONTEXT_CHECK_FILE: &str = "/sys/fs/selinux/context";
@@ -87,8 +88,8 @@ pub(crate) async fn prepare(
                 relabel(&path, policy.shared_label(&pod, categories, mounts_it))?;
             }
         }
-        // The root file system is mounted with one label for all files, but for `mmap` the kernel also checks the label
-        // in the underlying layer.
+        // Relabel the image layers too. The root file system is mounted with one label for all files, but for `mmap`
+        // the kernel also checks the file's label in the underlying image layer.
         for layer in layers {
             relabel(&layer, Some(policy.layers.clone()))?;
         }
@@ -124,8 +125,10 @@ fn policy() -> Result<Policy, String> {
     let file = file.display();
     let text = text.map_err(|error| missing(format!("{file}: {error}")))?;
     let policy = Policy::read(&text);
-    let policy = policy.ok_or_else(|| missing(format!("{file} lacks `process` or `file`")))?;
-    // Debian 12's contexts file names types that its policy does not define.
+    let policy =
+        policy.ok_or_else(|| missing(format!("{file} has no `process` or no `file` entry")))?;
+    // Check that the labels are valid. On Debian 12, the contexts file names SELinux types that the installed policy
+    // does not define.
     let labels = [&policy.process, &policy.files, &policy.layers];
     let unknown = labels.into_iter().find(|it| !is_valid_label(it));
     match unknown {
@@ -142,7 +145,7 @@ fn is_valid_label(label: &Label) -> bool {
 }
 
 /// Returns the pod's MCS categories, allocating them if necessary. The pod keeps its categories as long as its
-/// directory exists. They differ from the categories that other pods on the node have or request.
+/// directory exists. Newly allocated categories differ from the categories that other pods on the node have or request.
 fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categories, String> {
     static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
     let _guard = lock(&ALLOCATION_LOCK);

@@ -25,7 +25,7 @@ pub(super) fn publish_path(pod: &PodDirectory, volume: &str) -> PathBuf {
     volume.join(pod.uid())
 }
 
-/// Removes what a driver leaves behind after unpublishing a device.
+/// Removes the files that a CSI driver leaves at the publish path after unpublishing a block device.
 pub(super) fn remove_publish_path(published: &Path) {
     let _ = std::fs::remove_file(published);
     // Remove the volume's directory if no other pod uses it.

@@ -64,7 +64,8 @@ pub(super) async fn prepare(
     volume: &Volume,
 ) -> Result<(), String> {
     if let Some(found) = resolved(directory, &volume.name) {
-        // After a reboot, remount from the checkpoint regardless of the claim's current state.
+        // The claim was already resolved. After a reboot, remount the volume from the checkpoint, regardless of the
+        // current state of the PVC.
         return match Entry::read(directory, &volume.name) {
             Some(entry) => {
                 let remote = entry.record.remote;
@@ -131,8 +132,8 @@ pub(super) async fn prepare(
     .await
 }
 
-/// Creates the directory of a new `local-path` volume. If the volume was used before and its directory is missing,
-/// records an event on the claim and fails.
+/// Creates the directory of a new `local-path` volume. If the volume was used before and its directory is now missing,
+/// the data is lost. In that case, the function records an event on the claim and fails.
 async fn provision(
     manager: &VolumeManager,
     pod: &Pod,
@@ -278,7 +279,7 @@ fn source(
     match lookup(&metadata.labels, NODE_LABEL) {
         Some(owner_node) if owner_node == node => Ok(Source::Provisioned(path)),
         owner_node => Err(format!(
-            "the volume's directory is on node {:?}",
+            "the volume's directory is on another node, {:?}",
             owner_node.unwrap_or_default()
         )),
     }
@@ -312,7 +313,7 @@ mod tests {
         let pod = PodDirectory::new(root.path(), "u");
         let source = |metadata: &Value| source(&volume(metadata, &spec), &pod, "a");
         let error = source(&own("b")).unwrap_err();
-        assert_eq!(error, "the volume's directory is on node \"b\"");
+        assert_eq!(error, "the volume's directory is on another node, \"b\"");
         let static_volume = source(&json!({})).unwrap();
         assert!(static_volume.set_up().is_err());
         let provisioned = source(&own("a")).unwrap();

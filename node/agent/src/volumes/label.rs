@@ -31,7 +31,8 @@ pub(crate) fn relabel_path(directory: &PodDirectory, volume: &Volume) -> Option<
     (!is_exempt).then(|| host_path(directory, volume))
 }
 
-/// Relabels a file or a directory tree. The root is labelled last, which marks the relabelling as complete.
+/// Relabels a file or a directory tree. The root is labelled last, so a root that already has the label shows that the
+/// whole tree has been relabelled.
 pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
     let path = path.canonicalize()?;
     if SYSTEM_DIRS.iter().any(|it| path == Path::new(it)) {

@@ -4,8 +4,8 @@
 //! never start on an empty directory. The API objects do not show which case applies, so the node keeps records:
 //!
 //! ```text
-//! volume-records/preexisting.json   volumes that this node already had when it first listed them
-//! volume-records/created/<volume>   the volume's directory has existed
+//! volume-records/preexisting.json   volumes that were already on this node when the agent first listed the node's volumes
+//! volume-records/created/<volume>   marks that the volume's directory existed at some point
 //! ```
 //!
 //! A node has no records if it has lost its data directory, has left and rejoined the cluster, or was upgraded from a
@@ -102,9 +102,9 @@ impl Records {
     }
 }
 
-/// Returns true if the volume was provisioned for this pod and no agent has reported a status for the pod yet. This
-/// covers volumes that were provisioned shortly before the node first listed its volumes, for example during the node's
-/// upgrade.
+/// Returns true if the volume was provisioned for this pod and no agent has reported a status for the pod yet. Such a
+/// volume is new even if it is recorded as preexisting. This happens if the volume was provisioned shortly before the
+/// node first listed its volumes, for example while the node was being upgraded.
 fn is_first_consumer(volume: &PersistentVolume, pod: &Pod) -> bool {
     let started = pod.status.as_ref().and_then(|it| it.start_time.as_ref());
     let pod_created = pod.metadata.creation_timestamp.as_ref();

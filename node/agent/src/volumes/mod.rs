@@ -86,7 +86,8 @@ fn translate_host_path(
 pub(crate) fn is_read_only(volume: &Volume) -> bool {
     let csi_read_only = volume.csi.as_ref().and_then(|source| source.read_only);
     let nfs_read_only = volume.nfs.as_ref().and_then(|source| source.read_only);
-    // Only the node writes to volumes whose content comes from the API.
+    // A volume whose content comes from the API server is read-only for containers, because only the node agent may
+    // write to it.
     payload::is_api_volume(volume) || csi_read_only == Some(true) || nfs_read_only == Some(true)
 }
 
@@ -232,7 +233,7 @@ async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Res
     }
 }
 
-/// Mounts a tmpfs at the path, unless it is already a mount point.
+/// Mounts a tmpfs at the path, unless the path is already a mount point.
 fn mount_tmpfs(path: &Path, limit_bytes: Option<u64>) -> io::Result<()> {
     if is_mount_point(path)? {
         return Ok(());
@@ -334,8 +335,8 @@ pub(crate) async fn tear_down(
 ) {
     let (mut last_error, mut backoff) = (String::new(), INITIAL_REMOVE_BACKOFF);
     loop {
-        // Release both the DRA claims and the CSI volumes before checking for errors, so that a failing driver of one
-        // kind does not block the other kind.
+        // Attempt to release both the DRA claims and the CSI volumes before checking for errors. A failing DRA driver
+        // then does not block the release of CSI volumes, and vice versa.
         let unprepared = dra::release(&manager.dra, directory).await;
         let (reason, removed) = match (unprepared, remote::release(manager, directory).await) {
             (Ok(()), Ok(())) => {

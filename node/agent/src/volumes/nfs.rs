@@ -13,9 +13,9 @@ const HELPER: &str = "mount.nfs";
 /// Mount timeout. Without it, the kernel would wait minutes for an unresponsive NFS server. During that time, the pod
 /// would report no error and could not be deleted.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Unmount timeout. Removing the last mount of an NFS server blocks until the kernel has closed its session with that
-/// server, which takes minutes if the server is down. The mount itself disappears immediately, so there is no need to
-/// wait that long.
+/// Unmount timeout. When the last mount of an NFS server is removed, the unmount call blocks until the kernel has
+/// closed its session with that server. Closing the session takes minutes if the server is down. The mount itself
+/// disappears immediately, so the agent stops waiting for the call after this timeout.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An NFS export to mount.
@@ -38,8 +38,8 @@ impl Export {
     }
 
     /// Returns the mount options, adjusted so that `mount.nfs` makes a single attempt in the foreground. The agent
-    /// retries and reports errors itself. The `bg` option is removed because `mount.nfs` would report success before
-    /// the volume is mounted, and the pod would then write to the node's disk.
+    /// retries and reports errors itself. The `bg` option is removed: with `bg`, `mount.nfs` reports success before the
+    /// volume is mounted, and the pod would then write to the node's local disk.
     fn mount_options(&self) -> String {
         let all = self.options.iter().flat_map(|it| it.split(','));
         let options = all.filter(|it| *it != "bg" && !it.starts_with("retry="));

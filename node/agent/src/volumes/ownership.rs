@@ -13,7 +13,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// Mode bits added to directories: group access, and setgid so that new files inherit the group.
+/// The mode bits that are added to directories: full access for the group, and the setgid bit so that new files inherit
+/// the group.
 const DIRECTORY_MODE: u32 = 0o2770;
 const FILE_MODE: u32 = 0o660;
 /// Flags that open a file of any type without side effects.

@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::{
 
 /// The file mode if `defaultMode` is not set.
 const DEFAULT_MODE: u32 = 0o644;
-/// Limit on the total size of a volume's files. It is the maximum size of an API object, multiplied by a generous
-/// number of sources for a projected volume.
+/// Limit on the total size of a volume's files. A projected volume can combine several API objects, so the limit is the
+/// maximum size of one API object multiplied by a generous number of objects.
 const PAYLOAD_MAX_BYTES: usize = 16 * 1024 * 1024;
 
 /// The sources of volume content.
@@ -81,7 +81,7 @@ pub(crate) async fn payload(volume: &Volume, sources: &Sources<'_>) -> Result<Pa
     let size: usize = payload.values().map(|file| file.bytes.len()).sum();
     if size > PAYLOAD_MAX_BYTES {
         return Err(format!(
-            "contents of {size} bytes exceed the limit of {PAYLOAD_MAX_BYTES}"
+            "the volume's contents total {size} bytes, which exceeds the limit of {PAYLOAD_MAX_BYTES}"
         ));
     }
     Ok(payload)

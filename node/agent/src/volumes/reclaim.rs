@@ -1,9 +1,12 @@
 //! Reclaims `local-path` volumes: removes their directories when the PersistentVolumes are deleted.
 //!
-//! Each `local-path` volume has a finalizer. As long as the volume's Node object exists, only that node removes the
-//! finalizer, and only after it has removed the directory. If the node is offline or crashes before it finishes, the
-//! volume therefore remains in the API, and the node completes the removal when it next lists its volumes. A directory
-//! that no volume in the API refers to is never removed, because it may belong to an earlier cluster.
+//! Each `local-path` PersistentVolume has a finalizer. As long as the Node object of the volume's node exists, only
+//! that node removes the finalizer, and it does so only after removing the directory. If the node is offline or crashes
+//! before it finishes, the PersistentVolume therefore remains in the API. The node completes the removal when it next
+//! lists its volumes.
+//!
+//! A directory is never removed if no PersistentVolume refers to it, because the directory may belong to an earlier
+//! cluster.
 
 use super::claim;
 use super::local_path::Records;
@@ -20,7 +23,7 @@ use trireme_client::{Change, Informer, InformerOptions, PatchType};
 use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL, VOLUME_PROTECTION};
 use trireme_model::{kinds, meta};
 
-/// Delay before retrying a directory that could not be removed or is still mounted by a pod.
+/// Delay before retrying the removal of a directory, if the removal failed or a pod still mounts the directory.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns true if the volume is being deleted, is not in use, and still has this node's finalizer.
@@ -39,13 +42,16 @@ fn directory(volume: &Value) -> Result<Option<PathBuf>, String> {
     }
     let path = PathBuf::from(volume["spec"]["local"]["path"].as_str().unwrap_or_default());
     let last = path.file_name().and_then(|name| name.to_str());
-    // The name of a volume's directory starts with the volume's name. If the spec contains any other path, never remove
-    // that path.
+    // The name of a `local-path` volume's directory always starts with the name of the PersistentVolume. If the path in
+    // the volume's spec does not follow this pattern, do not remove the path.
     let rest = last.and_then(|last| last.strip_prefix(meta::name(volume)));
     let own = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('_'));
     match own && path.is_absolute() && !meta::name(volume).is_empty() {
         true => Ok(Some(path)),
-        false => Err(format!("{} is not this volume's directory", path.display())),
+        false => Err(format!(
+            "refusing to delete {}: the path is not the directory that was provisioned for this volume",
+            path.display()
+        )),
     }
 }
 

@@ -88,7 +88,8 @@ pub(crate) enum Step {
 pub(crate) struct Record {
     pub remote: Remote,
     pub step: Step,
-    /// The boot ID at the time of the step. Mounts do not survive a reboot.
+    /// The kernel's boot ID at the time when `step` was recorded. Mounts do not survive a reboot, so a different boot
+    /// ID means that the mount is gone.
     pub boot: String,
     /// True if the volume must be attached to the node. Such a volume must not be detached until the node has unmounted
     /// it.
@@ -223,8 +224,8 @@ pub(super) async fn mount(
         },
         file: directory.mounts().join(format!("{volume}.json")),
     };
-    // A reboot removes the mount, but the driver may still have state to clean up, so an earlier `Mounted` step becomes
-    // `Begun`.
+    // If the record says `Mounted` but the host has rebooted since, the mount no longer exists. The driver may still
+    // have state to clean up, so the step is reset to `Begun` rather than `Wanted`.
     entry.set_step(old.map_or(Step::Wanted, |old| old.step.min(Step::Begun)))?;
     if attached {
         manager.context.node_changed.notify_one();

@@ -300,7 +300,7 @@ async fn replaced_pod_does_not_restart_after_power_loss() {
     fixture.running("replaced").await;
     let uid = meta::uid(&fixture.running("kept").await).to_owned();
     fixture.lose_power();
-    // Recently written files are often empty after a power failure.
+    // Simulate the effect of a power failure, which often leaves recently written files empty.
     let containers = fixture.data().join("runtime/containers");
     let records = std::fs::read_dir(containers).unwrap().flatten();
     for record in records.filter(|entry| entry.file_name().to_string_lossy().contains(&uid)) {
@@ -475,7 +475,8 @@ async fn network_policies_survive_agent_restart() {
     fixture.log_with("caller", "app", "no\n").await;
     fixture.kill();
     fixture.start();
-    // This pod starts only after the new agent has applied its own rules.
+    // The pod `later` starts only after the restarted agent has applied its own NetworkPolicy rules, so waiting for
+    // this pod also waits for the rules.
     fixture.pod("later", one(shell("app", "exec sleep 1000")));
     fixture.running("later").await;
     let log = fixture.logs("caller", "app", "").await;

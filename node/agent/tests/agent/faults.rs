@@ -89,7 +89,8 @@ async fn node_pressure_evicts_pods() {
         ("pid", "pids", "PIDPressure"),
     ] {
         fixture.kill();
-        // Less than 100% of the resource is available on any machine, so this eviction threshold is always met.
+        // On any machine, less than 100% of the resource is available, so an eviction threshold of `<100%` is always
+        // met.
         let threshold = format!("nodefs.available<1,{signal}.available<100%");
         std::fs::write(fixture.directory.path().join("eviction"), threshold).unwrap();
         fixture.pod(signal, pod(0));

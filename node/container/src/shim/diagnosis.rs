@@ -1,6 +1,6 @@
 //! Captures the cause of libcontainer failures. The errors that libcontainer returns name only the failed step ("failed
-//! syscall"). The cause is only logged, often by a forked child. This module therefore collects libcontainer's error
-//! logs in a pipe that forked children inherit.
+//! syscall"). libcontainer reports the underlying cause only in its log, often from a forked child process. This module
+//! therefore collects libcontainer's error logs in a pipe that forked children inherit.
 
 use std::fmt::Write;
 use std::io::Read;

@@ -126,8 +126,8 @@ impl MountStaging {
         }
     }
 
-    /// Returns the spec with its namespace paths replaced by `/proc/self/fd` paths that the pod's root user can open.
-    /// They stay valid for the lifetime of `self`.
+    /// Returns a copy of the spec in which the namespace paths are replaced by `/proc/self/fd` paths that the pod's
+    /// root user can open. The new paths stay valid for the lifetime of `self`.
     pub fn with_namespace_fds<'a>(
         &mut self,
         spec: &'a ContainerSpec,

@@ -160,7 +160,8 @@ fn enter(
     // Change to the working directory before switching users, because the target user may lack access to that
     // directory.
     std::env::set_current_dir(process.cwd())?;
-    // This fails if a symlink led outside the container's root.
+    // Verify the working directory. `current_dir` fails if a symlink has moved the working directory outside the
+    // container's root.
     std::env::current_dir()?;
     become_user(process)?;
     // Mark all descriptors above stderr close-on-exec, so that none leaks to the new process.
@@ -176,8 +177,8 @@ fn enter(
         );
     }
     capabilities::reset_effective(&*system)?;
-    // Load the filter as late as possible. Without `no_new_privs`, loading requires a capability that is about to be
-    // dropped.
+    // Load the seccomp filter as late as possible. Without `no_new_privs`, it must be loaded here, because loading then
+    // requires a capability that the next step drops.
     if let Some(filter) = filter.filter(|_| !no_new_privs) {
         filter.load()?;
     }
@@ -188,7 +189,7 @@ fn enter(
         filter.load()?;
     }
     let variables = process.env().clone().unwrap_or_default();
-    // From here on, the executor reports errors itself.
+    // From here on, errors are not returned, because the executor sends them to the parent process itself.
     if executor.validate(spec).is_ok() {
         executor.setup_envs(utils::parse_env(&variables))?;
         let _ = executor.exec(spec);

@@ -100,7 +100,8 @@ fn run_child(spec: &SandboxSpec, outside: &OwnedFd) {
         .and_then(|()| sandbox::set_hostname(spec))
         .and_then(|()| sandbox::set_sysctls(spec));
     reply(outside, &configured, &[]);
-    // Keep the namespaces alive until the parent has pinned them.
+    // Block until the parent closes the socket. The namespaces exist only as long as this process does, until the
+    // parent has pinned them with bind mounts.
     let _ = control::receive(outside.as_raw_fd());
 }
 
@@ -115,7 +116,8 @@ fn become_root() -> std::io::Result<()> {
 
 /// Enters a user namespace as root. The process must be single-threaded.
 pub(crate) fn enter_userns(namespace: &File) -> std::io::Result<()> {
-    // The process still holds host resources, so prevent processes in the namespace from inspecting it.
+    // The process still holds host resources. Make it non-dumpable, so that other processes in the user namespace
+    // cannot inspect it.
     prctl::set_dumpable(false)?;
     setns(namespace, CloneFlags::CLONE_NEWUSER)?;
     become_root()

@@ -14,9 +14,9 @@ pub(crate) struct ChildExit {
 pub(crate) fn reset() {
     // SAFETY: plain system calls with valid, local arguments.
     unsafe {
-        // Use the raw syscall, because glibc sets its two internal signals to ignored when it spawns a process, and its
-        // `sigaction` wrapper does not allow changing them. An all-zero kernel `sigaction` (handler, flags, restorer,
-        // mask) selects the default action.
+        // Use the raw syscall instead of glibc's `sigaction` wrapper. When glibc spawns a process, it sets the two
+        // signals that it reserves for internal use to be ignored, and the wrapper refuses to change those signals. An
+        // all-zero kernel `sigaction` struct (handler, flags, restorer, mask) selects the default action.
         let default = [0u64; 4];
         for signal in 1..=64 {
             libc::syscall(
@@ -84,9 +84,9 @@ pub(crate) fn reap(watched: i32) -> Option<ChildExit> {
     }
 }
 
-/// Kills and reaps every child after a failed start. Otherwise a child could become a zombie that is reparented to the
-/// host's init. Until that zombie is reaped, it would keep the container's PID namespace alive and block the exit of
-/// the container's init process.
+/// Kills and reaps every child process after a failed container start. Otherwise a child could become a zombie that is
+/// reparented to the host's init process. Until the host reaped that zombie, the container's PID namespace would stay
+/// alive and the container's init process could not finish exiting.
 pub(crate) fn kill_children() {
     let own_pid = std::process::id();
     let list = std::fs::read_to_string(format!("/proc/self/task/{own_pid}/children"));

@@ -56,7 +56,8 @@ pub(crate) fn start(
 ) -> Result<Running, ContainerError> {
     let cgroup = Cgroup::new(spec.cgroup_path());
     cgroup.create()?;
-    // Apply the CPU limit later, just before the entrypoint starts. Under a low limit, setup would take seconds.
+    // Leave out the CPU limit for now. It is applied just before the entrypoint starts, because container setup would
+    // take seconds under a low CPU limit.
     cgroup.apply(&Limits {
         cpu_quota_us: None,
         ..spec.limits.clone()
@@ -111,7 +112,8 @@ pub(crate) fn start(
 }
 
 /// A private mount namespace for container setup. After setup, only the container references the mounts made in this
-/// namespace, so they are unmounted when the container exits. The container also does not keep other pods' mounts busy.
+/// namespace, so they are unmounted when the container exits. The private namespace also prevents the container from
+/// keeping the mounts of other pods busy.
 struct MountNamespace {
     outside: fs::File,
 }
@@ -447,8 +449,9 @@ fn best_error(
     ContainerError::create(format!("unable to start container process: {text}"))
 }
 
-/// Sets the shim's `oom_score_adj` just above the value that exempts a process from the OOM killer, because the
-/// container's exit code is lost if the shim is killed. Without `CAP_SYS_RESOURCE`, sets the score to 0 instead.
+/// Sets the shim's `oom_score_adj` to -998, just above the value that exempts a process from the OOM killer. The shim
+/// needs this protection because the container's exit code is lost if the shim is killed. Without `CAP_SYS_RESOURCE`,
+/// the function sets the score to 0 instead.
 pub(crate) fn protect_from_oom() {
     if fs::write(OOM_SCORE_FILE, "-998").is_err() {
         let _ = fs::write(OOM_SCORE_FILE, "0");
@@ -456,8 +459,8 @@ pub(crate) fn protect_from_oom() {
 }
 
 /// Tries to set this process's `oom_score_adj` to `requested`, and returns the score that is in effect afterwards. The
-/// container can be given the same score. Lowering the score requires `CAP_SYS_RESOURCE`, which an agent running in a
-/// container may lack.
+/// returned score is one that the container is also permitted to have. It can differ from `requested`, because lowering
+/// the score requires `CAP_SYS_RESOURCE`, which an agent running in a container may lack.
 pub(crate) fn allowed_oom_score(requested: i32) -> i32 {
     if fs::write(OOM_SCORE_FILE, requested.to_string()).is_ok() {
         return requested;

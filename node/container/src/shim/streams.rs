@@ -22,7 +22,8 @@ use crate::terminal;
 const CLIENT_QUEUE_BYTES: usize = 1024 * 1024;
 /// Maximum number of clients attached to one container.
 const MAX_CLIENTS: usize = 16;
-/// Maximum input queued for a container that is not reading. Beyond this, clients see backpressure.
+/// Maximum amount of input that is queued for a container that is not reading its stdin. When the queue is full,
+/// attached clients are blocked from sending more input.
 const STDIN_QUEUE_BYTES: usize = 64 * 1024;
 /// Size of one read from the container, equal to the pipe capacity.
 const READ_BYTES: usize = 64 * 1024;

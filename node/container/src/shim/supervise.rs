@@ -113,8 +113,8 @@ fn supervise(
     let init = state.init.pid as i32;
     let (mut outputs, mut input) = open_streams(io, spec);
     let mut clients: Vec<Client> = Vec::new();
-    // Check once before polling, because the container may have exited before SIGCHLD was blocked, in which case the
-    // signalfd does not report the exit.
+    // Check for an exited child once before polling. The container may have exited before SIGCHLD was blocked, and the
+    // signalfd does not report such an exit.
     let mut exited = signals::reap(init);
     while exited.is_none() {
         poll_once(

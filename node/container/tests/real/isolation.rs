@@ -546,7 +546,7 @@ async fn containers_can_use_host_namespaces() {
 async fn layers_are_stacked() {
     let fixture = Fixture::new().await;
     let mut layers = vec![fixture.directory.join("layer")];
-    // These layer paths exceed the option length limit of `mount(2)`.
+    // Together, the paths of these 100 layers exceed the option length limit of `mount(2)`.
     for number in 0..100 {
         let layer = fixture
             .directory

@@ -124,7 +124,7 @@ fn require_full_copy_up(host_path: &Path) -> io::Result<()> {
     ] {
         if xattr::get(host_path, OsStr::new(attribute))?.is_some() {
             return Err(io::Error::other(format!(
-                "this OverlayFS feature is not supported for builds: run `echo N > \
+                "image builds do not support an enabled OverlayFS feature: disable it with `echo N > \
                  /sys/module/overlay/parameters/{parameter}` and build again"
             )));
         }

@@ -49,8 +49,8 @@ pub(crate) struct MatchedSource {
     pub found: FileInfo,
 }
 
-/// Maximum number of paths that a pattern may match. If the tree contains symlinks to a parent directory, every `*/` in
-/// the pattern multiplies the number of matches.
+/// Maximum number of paths that a pattern may match. The limit is needed because, in a tree with symlinks to a parent
+/// directory, every `*/` in the pattern multiplies the number of matches.
 const MAX_MATCHES: usize = 200_000;
 
 /// Returns the files in `from` that match `source`, which may be a glob. Files excluded by `.dockerignore` are skipped.
@@ -300,7 +300,8 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Adds directory entries for `path` and its ancestors, keeping their metadata if they exist in the image.
+    /// Adds directory entries for `path` and its ancestors. A directory that already exists in the image keeps its
+    /// metadata.
     pub fn create_directories(&mut self, path: &Path) -> Result<(), String> {
         for directory in path.ancestors() {
             if self.files.get(directory).is_some_and(Entry::is_directory) {

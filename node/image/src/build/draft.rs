@@ -29,7 +29,8 @@ pub(crate) struct Draft {
     pub layers: Vec<Layer>,
     /// Number of layers inherited from the base image.
     base_layers: usize,
-    /// True if this Dockerfile set `CMD`, in which case a later `ENTRYPOINT` does not reset `CMD`.
+    /// True if this Dockerfile has set `CMD`. A later `ENTRYPOINT` instruction resets `CMD` only if `CMD` was inherited
+    /// from the base image.
     has_own_command: bool,
 }
 
@@ -63,8 +64,8 @@ impl Draft {
                     .to_owned(),
             );
         }
-        // Discard the history if its number of layer entries does not match the number of layers, because the entries
-        // would describe the wrong layers.
+        // Discard the base image's history if the number of history entries that created a layer differs from the
+        // number of layers. The entries would otherwise describe the wrong layers.
         let history_layers = draft
             .history()
             .iter()

@@ -15,8 +15,8 @@ const MAX_SYMLINKS: u32 = 40;
 pub(crate) struct Root {
     /// Layer directories, base layer first.
     layers: Vec<PathBuf>,
-    /// If true, paths that escape the root are rejected. Otherwise `..` and absolute symlinks stop at the root, as in a
-    /// container.
+    /// If true, a path that escapes the root is rejected. If false, the path is confined to the root as in a container:
+    /// `..` stops at the root, and absolute symlinks start from the root.
     reject_escapes: bool,
 }
 

@@ -117,7 +117,12 @@ impl StageBuilder {
                 self.draft.record(instruction_text, None);
                 return Ok(false);
             }
-            Some(_) => return Err(format!("{} is a file in the image", path.display())),
+            Some(_) => {
+                return Err(format!(
+                    "cannot use {} as the working directory: it is a file in the image",
+                    path.display()
+                ));
+            }
             None => {}
         }
         let user = self.user(builder)?;
@@ -300,7 +305,8 @@ impl StageBuilder {
             }
         };
         let layered = self.layer(builder, key, instruction_text, files).await;
-        // Keep the extracted archives until here, because writing the layer reads their files.
+        // Keep the directories of the extracted archives until this point, because writing the layer reads the files in
+        // them.
         drop(scratch);
         layered
     }
@@ -351,8 +357,8 @@ impl StageBuilder {
     }
 }
 
-/// Packs the files into a blob and unpacks it into the layer store, so that local containers see exactly what other
-/// nodes will pull.
+/// Packs the files into a blob, and then unpacks that blob into the layer store. Local containers therefore see exactly
+/// the same files as nodes that pull the image.
 fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<Layer, String> {
     let packed = store.layers.temporary("packed");
     let layer = pack::pack(files, &packed, max_mtime)

@@ -145,7 +145,7 @@ fn unknown_instruction_message(keyword: &str) -> String {
 
 /// Returns the Damerau-Levenshtein distance, in which a transposition of adjacent letters counts as one edit.
 fn edit_distance(left: &str, right: &str) -> usize {
-    // Only this many letters are compared. A longer word cannot be a typo of a keyword.
+    // Only this many letters of each word are compared. A longer word cannot be a misspelled Dockerfile keyword.
     const MAX_LETTERS: usize = 20;
     let left: Vec<char> = left.chars().take(MAX_LETTERS).collect();
     let right: Vec<char> = right.chars().collect();
@@ -324,7 +324,8 @@ fn json(text: &str) -> Result<Option<Vec<String>>, String> {
     };
     match serde_json::from_str::<Vec<String>>(text) {
         Ok(list) => Ok(Some(list)),
-        // This is the shell's `[` test command.
+        // Text that starts with `[` and whitespace but is not valid JSON is the shell's `[` test command, so treat it
+        // as the shell form.
         Err(_) if inner.starts_with(char::is_whitespace) => Ok(None),
         Err(_) if text.contains(['“', '”', '„', '‘', '’', '«', '»']) => Err(format!(
             "{text} contains typographic quotes; replace them with \""
@@ -356,8 +357,8 @@ fn run(line: &Line, escape: char) -> Result<Command, String> {
             command => Ok(command),
         };
     };
-    // If the heredoc marker is the only argument, the heredoc is the script to run. If there is also a command, the
-    // heredocs are passed to the shell together with the command.
+    // If the heredoc marker is the only argument of `RUN`, the heredoc's content is the script to run. If the
+    // instruction also has a command, the heredocs are passed to the shell together with that command.
     if words::split(rest, escape).len() == 1 {
         if first.content.starts_with("#!") {
             let program = first.content.lines().next().unwrap_or_default();

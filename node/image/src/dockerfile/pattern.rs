@@ -108,8 +108,8 @@ pub(super) fn strip(
     })
 }
 
-/// Implements `${value/pattern/other}` and, if `all` is true, `${value//pattern/other}`. `reserve` is called with the
-/// size of each inserted replacement and can reject it.
+/// Implements `${value/pattern/other}` and, if `all` is true, `${value//pattern/other}`. Before each replacement is
+/// inserted, `reserve` is called with the replacement's size. `reserve` can return an error to stop the expansion.
 pub(super) fn replace(
     value: &str,
     pattern: &str,
@@ -160,7 +160,8 @@ impl IgnoreRules {
                 continue;
             }
             if rules.len() == MAX_IGNORE_RULES {
-                let message = format!("the rules exceed the limit of {MAX_IGNORE_RULES}");
+                let message =
+                    format!("the number of ignore rules exceeds the limit of {MAX_IGNORE_RULES}");
                 return Err(super::DockerfileError::new(index + 1, message));
             }
             let pattern = parts.join("/");

@@ -203,7 +203,7 @@ impl<'a> Reader<'a> {
         if colon {
             self.position += 1;
         }
-        // With a colon, an empty value is treated as unset.
+        // In the forms with a colon, such as `${name:-default}`, an empty variable is treated as unset.
         let set = value.clone().filter(|value| !colon || !value.is_empty());
         let value = value.unwrap_or_default();
         match self.next() {

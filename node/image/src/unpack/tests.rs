@@ -284,7 +284,7 @@ fn nothing_is_written_outside() {
         .entry(EntryType::Regular, "../x", "", b"")
         .unpack(tempfile::tempdir().expect("directory").path())
         .expect_err("unpacking should fail");
-    assert!(error.to_string().contains("leads outside"), "{error}");
+    assert!(error.to_string().contains("points outside"), "{error}");
 }
 
 #[test]

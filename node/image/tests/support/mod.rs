@@ -23,9 +23,10 @@ impl Drop for Registry {
     }
 }
 
-/// The registry's address: a loopback address other than 127.0.0.1. Outgoing loopback connections use 127.0.0.1 as
-/// their source address. If the registry used 127.0.0.1 too, an outgoing connection could take the chosen port before
-/// the registry binds it, and the test could mistake that connection for the registry.
+/// The registry listens on a loopback address other than 127.0.0.1, because outgoing loopback connections use 127.0.0.1
+/// as their source address. If the registry also used 127.0.0.1, an unrelated outgoing connection could get the
+/// registry's chosen port as its source port before the registry binds it. The test could then mistake that connection
+/// for the running registry.
 const HOST: &str = "127.0.0.2";
 
 impl Registry {

@@ -168,8 +168,8 @@ fn one_owner_remains_after_partition_heals() {
             network.advance(30_000);
             assert!(network.holds(0), "{cut:?}");
             network.partitions.clear();
-            // If the firewall drops the queries, only announcements can resolve the conflict, and announcements are
-            // sent once a minute.
+            // If the firewall drops the election queries, the two nodes can discover that both announce the address
+            // only through gratuitous announcements, which are sent once a minute.
             network.advance(if firewalled {
                 61_000
             } else {

@@ -14,8 +14,8 @@ use crate::spec::containers;
 /// The number of MCS categories in the SELinux policies of Linux distributions.
 const CATEGORIES: u32 = 1024;
 
-/// The two categories of a pod's MCS level, in ascending order. A pair never contains all categories of a different
-/// pair, so a pod cannot access the files of a pod with a different pair.
+/// The two categories of a pod's MCS level, in ascending order. A process can access a file only if it has both of the
+/// file's categories, so a pod cannot access the files of a pod that has a different pair.
 pub type Categories = [u32; 2];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,8 +132,8 @@ impl Policy {
         };
         let context = container.security_context.as_ref();
         let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
-        // SELinux policies deny containers the access that `hostPID` and `hostIPC` request. A container in a pod with
-        // either setting therefore runs unconfined, unless it has `seLinuxOptions`.
+        // SELinux policies do not allow a confined container to access the host's PID or IPC namespace. A container in
+        // a pod with `hostPID` or `hostIPC` therefore runs unconfined, unless it has `seLinuxOptions`.
         let shares_host_namespace = pod
             .spec
             .as_ref()
@@ -145,9 +145,9 @@ impl Policy {
         })
     }
 
-    /// Returns the label for files that several containers share. This is the containers' common file label, with the
-    /// categories removed if the containers have different MCS levels. Returns `None` if none of the containers is
-    /// confined.
+    /// Returns the SELinux label for files that are shared by the containers for which `includes` returns true. If the
+    /// containers have the same MCS level, the result is their file label. Otherwise, it is that label without the
+    /// categories. Returns `None` if none of the containers is confined.
     pub fn shared_label(
         &self,
         pod: &Pod,
@@ -203,7 +203,8 @@ pub fn explicit_categories(pod: &Pod) -> BTreeSet<Categories> {
 }
 
 /// Returns an unused category pair. The choice depends on the pod UID, so that a new pod is unlikely to get the
-/// categories of a deleted pod. Those categories would give the new pod access to the deleted pod's files.
+/// categories of a deleted pod. Reusing a deleted pod's categories would give the new pod access to any files that the
+/// deleted pod left behind.
 pub fn free_categories(uid: &str, in_use: &BTreeSet<Categories>) -> Option<Categories> {
     let digest = Sha256::digest(uid.as_bytes());
     let first = u32::from_be_bytes([0, digest[0], digest[1], digest[2]]);

@@ -95,8 +95,8 @@ fn check_and_begin(
                         (past.last(), actual.exited_at.get(container))
                     {
                         let waited = now.duration_since(*ended).as_secs();
-                        // If a container restarts twice in quick succession, the second restart must have waited for
-                        // the backoff.
+                        // If a container exits twice in quick succession, the restart after the second exit must wait
+                        // for the backoff.
                         if past.len() >= 2 && *attempt >= 2 {
                             let (before_start, before_end) = past[past.len() - 2];
                             let quick = before_end.is_some_and(|end| {

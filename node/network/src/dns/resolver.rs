@@ -194,7 +194,8 @@ fn find<'a>(snapshot: &'a Snapshot, relative: &'a [String]) -> Lookup<'a> {
             let Some(service) = snapshot.service(namespace, name) else {
                 return Lookup::NotFound;
             };
-            // `_tcp.<service>` is an empty non-terminal above the SRV names.
+            // `_tcp.<service>` has no records, but SRV names such as `_http._tcp.<service>` exist below it. It is an
+            // empty non-terminal, so the answer is empty instead of NXDOMAIN.
             if matches!(*host, "_tcp" | "_udp" | "_sctp") {
                 return Lookup::Empty;
             }
@@ -254,8 +255,8 @@ fn records(
             );
         }
         Lookup::Service(service) => {
-            // As in CoreDNS, a headless Service without ready endpoints is NXDOMAIN, so resolvers continue with their
-            // search list.
+            // As in CoreDNS, the answer for a headless Service without ready endpoints is NXDOMAIN, so that the
+            // client's resolver continues with the next domain in its search list.
             if service.address == ServiceAddress::Headless && service.endpoints.is_empty() {
                 return (ResponseCode::NXDomain, answers, additionals);
             }

@@ -22,7 +22,8 @@ use super::upstream;
 use crate::netlink::Netlink;
 use crate::{Cidr, NetworkError};
 
-/// The cluster DNS address. It is link-local, so on every node it refers to that node's server.
+/// The cluster DNS address. It is link-local and the same on every node, so a pod always reaches the DNS server of its
+/// own node.
 pub const SERVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
 /// The cluster DNS address if IPv6 is the primary IP family. It is a unique local address, because not all resolvers
 /// support link-local nameservers.

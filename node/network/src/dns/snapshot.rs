@@ -63,7 +63,8 @@ pub struct EndpointRecord {
 }
 
 impl EndpointRecord {
-    /// Returns the endpoint's DNS label under its Service: its hostname, or else its dashed IP address.
+    /// Returns the endpoint's DNS label under its Service: the endpoint's hostname or, if it has none, its IP address
+    /// written with dashes, such as `10-42-0-5`.
     pub fn label(&self) -> String {
         self.hostname
             .as_ref()
@@ -134,8 +135,8 @@ impl Snapshot {
     }
 
     /// Returns the PTR names of an address. An address can have several names, because a pod can be in several headless
-    /// Services. If any names come from an explicit hostname, only those names are returned. Otherwise all generated
-    /// names are returned.
+    /// Services. If any of the names come from an explicit hostname, only those names are returned. Otherwise, all
+    /// names that were generated from the IP address are returned.
     pub(super) fn names_of(&self, address: IpAddr) -> Option<&[Vec<String>]> {
         let names = self.names.get(&address)?;
         Some(match names.explicit.is_empty() {

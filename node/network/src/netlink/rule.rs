@@ -8,8 +8,9 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use super::{Netlink, ROUTE_PROTOCOL, tolerate};
 use crate::{Address, Cidr, NetworkError};
 
-/// Priority of Trireme's rules: after the local table (0), and before the rules that administrators and VPNs add for
-/// source-based routing, which commonly start at 100.
+/// Priority of Trireme's routing rules. They are evaluated after the rule for the local table (priority 0). They are
+/// evaluated before the source-based routing rules that administrators and VPNs add, whose priorities commonly start
+/// at 100.
 const PRIORITY: u32 = 84;
 
 /// Errors that indicate that there is no rule to delete: no rule matches, or the kernel does not support policy routing

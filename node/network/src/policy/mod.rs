@@ -52,8 +52,8 @@ pub enum Direction {
     Egress,
 }
 
-/// The policies of one namespace in one direction. Policies are additive: for a pod that any policy selects, a
-/// connection is allowed only if at least one of the policies that select the pod allows it.
+/// The policies of one Kubernetes namespace in one direction. Policies are additive. If one or more policies select a
+/// pod, a connection to or from the pod is allowed only if at least one of those policies allows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyChain<A = Ipv4Addr> {
     pub direction: Direction,
@@ -214,8 +214,8 @@ impl<A: Address> PolicyRules<A> {
         let Some((key, value)) = elements.first_key_value() else {
             return Ok(false);
         };
-        // Check whether the table exists by adding an element that it already contains. This succeeds as long as the
-        // table exists.
+        // Check whether the table exists by adding an element that the table should already contain. The request
+        // changes nothing and succeeds if the table exists, and fails if the table is missing.
         if elements::change::<A>(table::TABLE, &[], &[table::element(key, *value)]).is_ok() {
             return Ok(false);
         }

@@ -138,8 +138,8 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     for (number, chain) in policies.chains.iter().enumerate() {
         write_policy_chain(&mut text, number, chain);
     }
-    // Drop packets with a spoofed source address. Otherwise they would be evaluated against another pod's policies, or
-    // against no policy at all.
+    // Drop packets from a pod that have a spoofed source address. Egress policies are selected by source address, so
+    // such packets would otherwise be evaluated against another pod's policies, or against no policy at all.
     let _ = write!(
         text,
         "\tchain leaving {{

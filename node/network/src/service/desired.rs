@@ -125,10 +125,10 @@ struct Choice<'a, A> {
 }
 
 impl<A: Address> Desired<A> {
-    /// Computes the desired state. If two Service rules claim the same address and port, the winner is the rule that
-    /// has the address as its cluster IP or load balancer IP. If that does not decide it, the earlier rule wins. This
-    /// precedence keeps a user from intercepting another Service's traffic by listing that Service's address in
-    /// `externalIPs` (CVE-2020-8554).
+    /// Computes the desired state. If two Service rules claim the same address and port, the rule that has the address
+    /// as its cluster IP or load balancer IP wins. If both rules or neither rule has it in that role, the earlier rule
+    /// wins. This precedence keeps a user from intercepting another Service's traffic by listing that Service's address
+    /// in `externalIPs` (CVE-2020-8554).
     pub fn new(rules: Vec<Arc<ServiceRule<A>>>) -> Desired<A> {
         let mut desired = Desired {
             rules: Vec::new(),
@@ -167,8 +167,9 @@ impl<A: Address> Desired<A> {
         };
         let (candidates, clients) = match (rule.external_local, local.as_slice()) {
             (false, _) => (all, Clients::Masqueraded),
-            // This node has no local endpoints. Traffic from this node and its pods does not pass through a load
-            // balancer that could pick another node, so send that traffic to remote endpoints.
+            // The traffic policy is `Local`, but this node has no local endpoints. External clients can reach another
+            // node through their load balancer, but traffic from this node and its pods does not pass through a load
+            // balancer. Send only that traffic to the remote endpoints.
             (true, []) => (all, Clients::NodeLocal),
             (true, local) => (local, Clients::All),
         };
@@ -231,7 +232,7 @@ impl<A: Address> Desired<A> {
         };
         if self.elements.contains_key(&key) {
             self.conflicts.push(format!(
-                "{}: {} belongs to another service",
+                "{}: {} is already used by another Service",
                 rule.name,
                 front.describe()
             ));
@@ -285,7 +286,8 @@ pub(super) fn members<A: Address>(rule: &ServiceRule<A>) -> impl Iterator<Item =
 /// on all bits of the input.
 const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
-/// Returns the session affinity mark of an endpoint. The mark does not depend on the Service's other endpoints.
+/// Returns the session affinity mark of an endpoint: a 32-bit value that identifies the endpoint in the affinity map.
+/// Unlike an endpoint index, the mark does not change when the Service's other endpoints change.
 fn mark<A: Address>(address: A, port: u16) -> u32 {
     let mut number = address.number();
     if A::BITS > 32 {

@@ -52,9 +52,9 @@ impl<A: Address> Desired<A> {
         difference
     }
 
-    /// Computes the difference by looking only at the range of rules from the first changed rule to the last changed
-    /// rule. Returns `None` if a full recomputation is needed, for example because a rule in that range conflicts with
-    /// a rule outside it.
+    /// Computes the difference by examining only the part of the rule list that extends from the first changed rule to
+    /// the last changed rule. Returns `None` if a full recomputation is needed, for example because a rule in that part
+    /// conflicts with a rule outside it.
     fn partial_diff(&self, rules: &[Arc<ServiceRule<A>>]) -> Option<Difference<A>> {
         let pairs = self.rules.iter().zip(rules);
         let first = pairs.take_while(|(old, new)| old == new).count();
@@ -65,8 +65,8 @@ impl<A: Address> Desired<A> {
 
         let exists = |key: &Key<A>| self.elements.contains_key(key);
         let belongs_to_other_rule = |key: &Key<A>| exists(key) && !old.elements.contains_key(key);
-        // Check both kinds of key, because a host port that uses a Service's address stores its endpoints under the
-        // same keys as that Service.
+        // Check both the `Frontend` key and the `HostPort` key. If a host port has the same address and port as a
+        // Service, both store their endpoints under the same keys, so they conflict.
         let is_contested = |key: &Key<A>| match *key {
             Key::Frontend(front) | Key::HostPort(front) => {
                 belongs_to_other_rule(&Key::Frontend(front))

@@ -1,6 +1,6 @@
 //! Host ports on 127.0.0.1. The kernel drops packets with a loopback address on a pod's veth unless `route_localnet` is
-//! set for that veth. The Service table's `from_elsewhere` chain still blocks packets with a loopback address that
-//! arrive from other interfaces.
+//! set for that veth, so this module sets it. Packets with a loopback address that arrive from any other interface are
+//! still blocked by the `from_elsewhere` chain of the Service table.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -12,8 +12,8 @@ use crate::netlink::Netlink;
 use crate::pod::LINK_PREFIX;
 use crate::{Address, NetworkError};
 
-/// Sets `route_localnet` on the veths of pods that are served on 127.0.0.1. Failures are retried on the next rule
-/// change.
+/// Sets `route_localnet` on the veth of each pod that is reachable through a port on 127.0.0.1. If this fails, it is
+/// retried at the next change of the Service rules.
 pub(super) fn enable<A: Address, R: Borrow<ServiceRule<A>>>(rules: &[R]) {
     let served = rules.iter().map(Borrow::borrow).filter(|rule| {
         let on_node_port = rule.at_loopback && rule.node_port.is_some();

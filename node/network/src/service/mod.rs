@@ -186,8 +186,8 @@ impl<A: Address> ServiceRules<A> {
         R: Borrow<ServiceRule<A>> + Into<Arc<ServiceRule<A>>> + Clone,
     {
         let report = self.write(rules.iter().cloned().map(Into::into).collect())?;
-        // Enable `route_localnet` only after the table exists, because the table's rules are what keeps other hosts
-        // from reaching the loopback address.
+        // Enable `route_localnet` only after the Service table exists. With `route_localnet` enabled, only the rules in
+        // that table prevent other hosts from reaching this node's loopback address.
         loopback::enable(rules);
         Ok(report)
     }
@@ -286,7 +286,7 @@ impl<A: Address> ServiceRules<A> {
                 || self.config.service_cidr.contains(flow.destination);
             if !is_service {
                 frontend = front(None);
-                // A node port flow is either addressed to the node's IP or has been DNATed.
+                // Treat a flow as a node port flow if it is addressed to the node's IP, or if it has been DNATed.
                 let is_node_port_flow = flow.destination == self.config.node_ip
                     || flow.destination != flow.reply_source;
                 if !is_node_port_flow || !elements.contains_key(&Key::Frontend(frontend)) {

@@ -159,16 +159,16 @@ impl Chain {
     }
 }
 
-/// The set of load-balancing chains. Each kind of chain exists once per endpoint count, up to a maximum count. This
-/// struct stores that maximum for each kind.
+/// The set of load-balancing chains in the table. For each kind of chain, the table has one chain per endpoint count,
+/// up to a maximum count. This struct stores the maximum count for each kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Chains {
     ceilings: BTreeMap<(Lookup, Selection, Clients), u32>,
 }
 
-/// Chains are created in advance for at least every endpoint count up to this value. Few Services have more endpoints,
-/// and creating sixteen chains of each kind takes no measurable time. Chains for session affinity and for node-local
-/// clients are only created when a Service needs them.
+/// The minimum endpoint count up to which chains are created in advance. Few Services have more endpoints than this,
+/// and creating sixteen chains of each kind takes no measurable time. The exceptions are the chains for session
+/// affinity and for node-local clients, which are created only when a Service needs them.
 const MIN_CEILING: u32 = 16;
 
 impl Chains {
@@ -337,20 +337,22 @@ pub(super) fn script<A: Address>(
         false => "prerouting priority -90",
     };
     let marked = format!("meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK}");
-    // If the node's address is in the pod CIDR, only cluster nodes have a route back to that address. For destinations
-    // outside the cluster CIDR, masquerade instead of SNATing to the node's address.
+    // If the node's address is in the pod CIDR, only cluster nodes have a route back to that address. A host outside
+    // the cluster could not reply to it. For destinations outside the cluster CIDR, therefore masquerade (use the
+    // outgoing interface's address) instead of SNATing to the node's address.
     let outside_cluster = match pod_cidr.contains(*node_ip) {
         true => format!("\t\t{marked} ip daddr != {cluster_cidr} masquerade\n"),
         false => String::new(),
     };
     let return_mark = format!("meta mark set meta mark | {:#x}", return_path::MARK);
-    // Match packets that enter the tunnel with a source address that is neither a pod address nor this node's primary
-    // address. The peer routes replies through the tunnel only for those two kinds of address.
+    // Match packets that enter the VXLAN tunnel with a source address that is neither a pod address nor this node's
+    // primary address. The peer node would not send the replies to such packets back through the tunnel, because it
+    // does so only for those two kinds of address.
     let unroutable_source =
         format!("oifname \"{VXLAN_INTERFACE}\" ip saddr != {cluster_cidr} ip saddr != {node_ip}");
-    // The `pod_leaks` chain drops packets that would leave the cluster network with a pod address. Such leaks have two
-    // causes. Packets that conntrack considers invalid bypass NAT, and packets addressed to a deleted pod follow the
-    // default route.
+    // The `pod_leaks` chain drops packets that would leave the cluster network while still carrying a pod address. This
+    // can happen in two ways: a packet that conntrack considers invalid bypasses NAT, or a packet that is addressed to
+    // a deleted pod follows the default route.
     let _ = write!(
         script,
         "\tchain dispatch {{
@@ -418,8 +420,9 @@ pub(super) fn script<A: Address>(
     A::translate_rules(script)
 }
 
-/// Replaces the IPv6 affinity key with two hashes of the key, because nft 1.0 limits the keys of dynamically added
-/// elements to 16 bytes. If both hashes collide for two clients, those clients share an endpoint.
+/// In the IPv6 script, replaces the session affinity key with two hashes of that key. The full IPv6 key is too long,
+/// because nft 1.0 limits the keys of dynamically added elements to 16 bytes. If two clients collide on both hashes,
+/// they are sent to the same endpoint.
 fn hash_affinity_keys(script: &str) -> String {
     let hash = |seed: u8| format!("jhash {CLIENT} mod {} seed {seed}", u32::MAX);
     script
@@ -429,8 +432,9 @@ fn hash_affinity_keys(script: &str) -> String {
 
 /// Writes the sets for `loadBalancerSourceRanges` and returns the rules that drop traffic from all other sources.
 ///
-/// Each protocol has its own sets, so that the protocol is not part of the set key. In the key of an interval set, nft
-/// 1.0 would byte-swap the one-byte protocol field, and newer kernels reject the result.
+/// Each protocol has its own sets, so that the protocol does not have to be part of the set key. This works around a
+/// bug: nft 1.0 byte-swaps the one-byte protocol field in the key of an interval set, and newer kernels reject the
+/// resulting set.
 fn write_source_filters<A: Address>(
     script: &mut String,
     source_filters: &[SourceFilter<A>],

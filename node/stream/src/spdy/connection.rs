@@ -277,7 +277,8 @@ impl FrameReader {
             remaining -= chunk.len();
             let bytes = chunk.len() as u32;
             if let Some(sender) = &sender {
-                // If the receiver was dropped, discard the data but still update the window.
+                // If the stream's receiver was dropped, discard the data. Send the window update in either case, so
+                // that the client can keep sending.
                 let _ = sender.send(chunk.freeze()).await;
                 self.put(Frame::WindowUpdate { stream, bytes }).await;
             }
@@ -310,7 +311,8 @@ impl FrameReader {
             SYN_STREAM => {
                 let stream = number(0)? & 0x7fff_ffff;
                 let block = body.get(10..).ok_or("truncated SYN_STREAM frame")?;
-                // Decode the headers even if the stream is rejected, because all header blocks share one zlib stream.
+                // Decode the headers even if the stream will be rejected. All header blocks are part of one zlib
+                // stream, so skipping a block would make the later blocks impossible to decode.
                 let headers = self
                     .headers
                     .decode(block)

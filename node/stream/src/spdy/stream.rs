@@ -129,7 +129,8 @@ impl StreamSender {
             () = self.reset.cancelled() => return Err(StreamClosed),
             () = self.shared.disconnected.cancelled() => return Err(StreamClosed),
         }
-        // A window can go negative by at most one chunk, which is acceptable because chunks are small.
+        // Subtract the whole chunk from both windows, even if less space is left. A window can then go negative by at
+        // most one chunk, which is acceptable because chunks are small.
         self.window.take(bytes.len());
         self.shared.window.take(bytes.len());
         self.put(Frame::Data {

@@ -122,9 +122,9 @@ impl Balancer {
                 return host;
             }
         }
-        // Every selection returned a host that should be avoided. Envoy would use the last selected host. This proxy
-        // first searches for an acceptable host, because retrying on the same host is pointless while another host is
-        // available.
+        // Every selection attempt returned a host that should be avoided. Envoy would now use the last selected host.
+        // This proxy first searches for a host that need not be avoided, because retrying on the same host is pointless
+        // while another host is available.
         self.find_untried(state, context, rng).or(host)
     }
 
@@ -380,8 +380,8 @@ impl Balancer {
 }
 
 impl State {
-    /// Selects a priority, and whether to use its degraded hosts. Calls `random` only if the choice is not already
-    /// determined.
+    /// Selects a priority level, and whether to use its degraded hosts. Does not call `random` if the healthy hosts of
+    /// one priority level receive all traffic, unless a retry is avoiding previously attempted priority levels.
     fn priority(
         &self,
         context: &LbContext<'_>,

@@ -81,8 +81,8 @@ impl Edf {
             });
             edf.order += 1;
         }
-        // Each entry's share of the picks was rounded down, so some picks remain, but fewer than one per entry. Perform
-        // the remaining picks one by one.
+        // Each entry's share of `picks` was rounded down, so a few picks are left over (fewer than the number of
+        // entries). Perform those remaining picks one at a time.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         for _ in total_picks as u64..picks {
             edf.next(|index| weights[index as usize]);

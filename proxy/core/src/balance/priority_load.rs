@@ -103,7 +103,7 @@ impl PriorityHealth {
         if threshold > 0.0 && total == 0 {
             snapshot.total_panic(members);
         } else if total != 100 {
-            // No priority enters panic mode while the combined availability is 100%.
+            // Check for panic mode only if the combined availability of all priorities is below 100%.
             for (priority, panics) in members.priorities.iter().zip(&mut snapshot.panic) {
                 *panics = is_panicking(priority, threshold);
             }
@@ -198,7 +198,8 @@ fn loads(health: &[u32], degraded: &[u32], total: u32) -> PriorityLoads {
     };
     let mut healthy = distribute(health);
     let mut degraded_loads = distribute(degraded);
-    // The rounding remainder is assigned to the first available priority.
+    // Integer division can leave some percentage points unassigned. Give them to the first priority that has available
+    // hosts.
     if remaining > 0 {
         if let Some(first) = health.iter().position(|amount| *amount > 0) {
             healthy[first] += remaining;

@@ -19,8 +19,9 @@ pub(super) struct Source {
     rotation: u64,
 }
 
-/// Upper bound of the random starting position of a schedule. The bound is larger than the length of any weighted
-/// round-robin cycle, and small enough to keep the floating-point deadlines exact.
+/// Upper bound for the number of picks that a new schedule skips in order to start at a random position. The bound is
+/// larger than the length of any weighted round-robin cycle, and small enough that the floating-point deadlines stay
+/// exact.
 pub(super) const MAX_INITIAL_PICKS: u64 = 1 << 20;
 
 impl Source {

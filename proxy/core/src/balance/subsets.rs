@@ -14,8 +14,9 @@ use crate::upstream::{ClusterStats, Host, HostSet};
 
 type LabelSet = Vec<(Arc<str>, Arc<str>)>;
 
-/// Maximum number of cached subsets per cluster. A request can specify arbitrary labels, but a subset exists only if
-/// some host has those labels. Only unusual configurations therefore reach this limit.
+/// Maximum number of cached subset lookups per cluster. A request can specify arbitrary labels, but a subset exists
+/// only if some host has those labels. A lookup that finds no hosts is cached too. Only unusual configurations reach
+/// this limit. When the cache is full, further subsets are computed for each request.
 const MAX_CACHED_SUBSETS: usize = 1024;
 
 /// The load balancer of a cluster, including its subsets.

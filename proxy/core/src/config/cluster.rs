@@ -178,7 +178,7 @@ impl Default for PanicThreshold {
     }
 }
 
-/// How localities affect load balancing.
+/// The way in which the localities of hosts affect load balancing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LocalityLb {
     /// Localities are ignored: the hosts of a priority form one list.
@@ -186,8 +186,8 @@ pub enum LocalityLb {
     None,
     /// Traffic is distributed by locality weight.
     Weighted,
-    /// Zone-aware routing. It is treated like `None`, because the control plane expresses locality preference through
-    /// priorities instead.
+    /// Zone-aware routing. The proxy treats this mode like `None`, because the control plane uses priorities to express
+    /// which localities are preferred.
     ZoneAware,
 }
 
@@ -240,8 +240,8 @@ pub enum SubsetFallback {
     DefaultSubset,
 }
 
-/// The circuit breaker thresholds of one routing priority. Each limit admits new work while the current count is below
-/// the maximum.
+/// The circuit breaker thresholds of one routing priority. A new connection, request or retry is admitted while the
+/// corresponding count is below its maximum.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Threshold {
     /// Maximum number of connections. Envoy's default is 1,024.
@@ -308,17 +308,20 @@ pub struct Thresholds {
 pub struct OutlierDetection {
     /// Number of consecutive 5xx responses that trigger an ejection. Zero disables this check.
     pub consecutive_5xx: u32,
-    /// Percentage of consecutive-5xx detections that result in an ejection.
+    /// Probability, in percent, that a host is ejected when it reaches the `consecutive_5xx` threshold.
     pub enforcing_consecutive_5xx: u32,
     /// Number of consecutive 502, 503 or 504 responses that trigger an ejection. Zero disables this check.
     pub consecutive_gateway_failure: u32,
-    /// Percentage of gateway failure detections that result in an ejection. Envoy's default is 0.
+    /// Probability, in percent, that a host is ejected when it reaches the `consecutive_gateway_failure` threshold.
+    /// Envoy's default is 0.
     pub enforcing_consecutive_gateway_failure: u32,
     /// Whether local origin failures, such as connect errors, are counted separately from error responses.
     pub split_external_local_origin_errors: bool,
-    /// Number of consecutive local origin failures that trigger an ejection, if they are counted separately.
+    /// Number of consecutive local origin failures that trigger an ejection. Applies only if
+    /// `split_external_local_origin_errors` is set.
     pub consecutive_local_origin_failure: u32,
-    /// Percentage of local origin failure detections that result in an ejection.
+    /// Probability, in percent, that a host is ejected when it reaches the `consecutive_local_origin_failure`
+    /// threshold.
     pub enforcing_consecutive_local_origin_failure: u32,
     /// Interval between ejection sweeps.
     pub interval: Duration,
@@ -337,13 +340,13 @@ pub struct OutlierDetection {
     pub success_rate_minimum_hosts: u32,
     /// Minimum number of requests per interval for a host to be included in success rate detection.
     pub success_rate_request_volume: u32,
-    /// The number of standard deviations by which a host's success rate must be below the mean for the host to count as
-    /// an outlier, in thousandths.
+    /// A host is an outlier if its success rate is more than this many standard deviations below the mean. The value is
+    /// in thousandths, so 1,900 means 1.9 standard deviations.
     pub success_rate_stdev_factor: u32,
-    /// Percentage of success rate detections that result in an ejection.
+    /// Probability, in percent, that a host is ejected when success rate detection finds the host to be an outlier.
     pub enforcing_success_rate: u32,
-    /// Probability, in percent, that a host is ejected when success rate detection on local origin errors finds it to
-    /// be an outlier. Applies only if `split_external_local_origin_errors` is set.
+    /// Probability, in percent, that a host is ejected when its success rate, computed from local origin errors, makes
+    /// it an outlier. Applies only if `split_external_local_origin_errors` is set.
     pub enforcing_local_origin_success_rate: u32,
     /// Failure percentage at which a host is detected as an outlier.
     pub failure_percentage_threshold: u32,

@@ -5,8 +5,8 @@ use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::sync::Arc;
 
-/// Labels of an endpoint for subsets, transport sockets and telemetry, shared among endpoints of
-/// the same workload.
+/// The labels of an endpoint, which are used to select subsets and transport sockets and to report telemetry. Endpoints
+/// of the same workload share one instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Labels {
     /// `envoy.lb` metadata: the labels that define subsets, sorted by key.
@@ -46,7 +46,7 @@ pub enum EndpointHealth {
     Degraded,
     /// Receives no traffic, except in panic mode.
     Unhealthy,
-    /// Is being removed, and receives no new requests except in panic mode.
+    /// The endpoint is being removed. It receives no new requests, except in panic mode.
     Draining,
     /// The health check timed out. Treated as unhealthy.
     Timeout,

@@ -24,8 +24,8 @@ pub struct CorsPolicy {
     pub allow_credentials: Option<bool>,
     /// Fraction of requests for which the policy is enforced. `None` is all requests.
     pub enabled: Option<Fraction>,
-    /// Fraction of requests for which the policy is evaluated only to update statistics. Applies to requests for which
-    /// the policy is not enforced.
+    /// Fraction of requests for which the policy runs in shadow mode: it is evaluated, but the result only updates
+    /// statistics. Shadow mode applies only to requests for which the policy is not enforced.
     pub shadow_enabled: Option<Fraction>,
     /// Whether a preflight request with a non-matching origin is forwarded upstream. Envoy's default is true.
     pub forward_not_matching_preflights: Option<bool>,

@@ -66,8 +66,8 @@ impl HeaderAddition {
     }
 }
 
-/// Header changes of one level (route, virtual host, route configuration, weighted cluster).
-/// Removals come before additions, as in Envoy.
+/// The header changes configured at one level: a route, virtual host, route configuration or weighted cluster. As in
+/// Envoy, removals are applied before additions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HeaderChanges {
     /// Headers to add to requests.

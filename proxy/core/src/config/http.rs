@@ -213,7 +213,7 @@ pub enum HttpFilter {
     /// The router filter, which is the last in the chain.
     Router(RouterFilter),
     /// A filter that has no effect in the filter chain of this proxy, such as the stats, ALPN or metadata exchange
-    /// filter. Only its name is kept.
+    /// filter. Only the filter's name is stored.
     Other(Arc<str>),
 }
 
@@ -269,7 +269,7 @@ pub struct HttpConnectionManager {
     /// Whether the client address is taken from the connection's peer address, as in an edge proxy, instead of from
     /// `x-forwarded-for`.
     pub use_remote_address: bool,
-    /// Number of trusted proxies in front of this one.
+    /// Number of trusted proxies between the client and this proxy.
     pub xff_num_trusted_hops: u32,
     /// Whether to skip appending the peer address to `x-forwarded-for`.
     pub skip_xff_append: bool,
@@ -280,7 +280,7 @@ pub struct HttpConnectionManager {
     pub forward_client_cert: ForwardClientCert,
     /// The certificate details to include in `x-forwarded-client-cert`.
     pub client_cert_details: ClientCertDetails,
-    /// Whether `.` and `..` are resolved before routing.
+    /// Whether `.` and `..` segments in the request path are resolved before routing.
     pub normalize_path: bool,
     /// Whether `//` becomes `/` before routing.
     pub merge_slashes: bool,

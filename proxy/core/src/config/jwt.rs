@@ -40,7 +40,7 @@ pub struct Issuer {
     pub claim_headers: Vec<(HeaderName, Vec<Arc<str>>)>,
     /// The dynamic metadata key under which the claims are stored.
     pub metadata_key: Option<Arc<str>>,
-    /// Space-delimited claims, which are stored in the metadata as lists.
+    /// The claims whose values are space-delimited lists. These claims are stored in the dynamic metadata as lists.
     pub space_delimited_claims: Vec<Arc<str>>,
     /// Whether the route is selected again after the claims are known.
     pub clear_route_cache: bool,
@@ -49,7 +49,7 @@ pub struct Issuer {
 /// A location from which a JWT is extracted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenLocation {
-    /// A header, in which the token follows this prefix.
+    /// A request header, given as the header name and the prefix that precedes the token in the header value.
     Header(HeaderName, Arc<str>),
     /// A query parameter.
     Parameter(Arc<str>),

@@ -30,9 +30,9 @@ pub enum TrafficDirection {
 pub struct Listener {
     /// The listener name.
     pub name: Arc<str>,
-    /// The address to bind. If `bind_to_port` is false, the listener instead handles connections whose original
-    /// destination is this address. In that case, an unspecified IP matches every destination that has the listener's
-    /// port.
+    /// The address to bind. If `bind_to_port` is false, the listener does not bind the address, but handles the
+    /// connections whose original destination is this address. For such a listener, an unspecified IP address
+    /// (`0.0.0.0` or `::`) matches every destination on the listener's port.
     pub address: SocketAddr,
     /// Additional addresses, with the same meaning as `address`.
     pub additional_addresses: Vec<SocketAddr>,
@@ -75,25 +75,27 @@ pub struct ListenerFilters {
     /// How long the listener filters wait for the first bytes from the client. Envoy's default is 15 s, and zero
     /// disables the timeout.
     pub timeout: Option<Duration>,
-    /// Whether the connection continues when `timeout` expires, instead of being closed.
+    /// Whether the proxy continues to process a connection when `timeout` expires. If false, the connection is closed.
     pub continue_on_timeout: bool,
-    /// The ports for which the TLS inspector is skipped, sorted. These ports carry server-first protocols, in which the
-    /// client sends nothing until the server has spoken. If empty, all ports are inspected.
+    /// The ports for which the TLS inspector is skipped, in sorted order. These ports carry server-first protocols, in
+    /// which the client sends nothing until it has received data from the server. If the set is empty, all ports are
+    /// inspected.
     pub tls_inspector_disabled: PortRanges,
     /// Ports for which the HTTP inspector is skipped.
     pub http_inspector_disabled: PortRanges,
 }
 
-/// A small, fixed-capacity set of port ranges `[start, end)`, sufficient for the `filter_disabled` predicates that the
-/// control plane generates.
+/// A small set of half-open port ranges (`[start, end)`). Its fixed capacity is large enough for the `filter_disabled`
+/// predicates that the control plane generates for listener filters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PortRanges {
     ranges: [(u16, u16); MAX_PORT_RANGES],
     count: u8,
 }
 
-/// Maximum number of port ranges that a listener can exempt from protocol inspection. If a pod's server-first ports
-/// need more ranges than this, the remaining ports are inspected, and connections to them wait for up to the listener
+/// Maximum number of port ranges that a listener can exempt from protocol inspection. Ports are exempted if they carry
+/// a server-first protocol, in which the client waits for the server to send data. If a pod needs more ranges than
+/// this, the remaining ports are still inspected, so connections to those ports are delayed for up to the listener
 /// filter timeout.
 const MAX_PORT_RANGES: usize = 16;
 

@@ -227,8 +227,8 @@ impl Fraction {
         }
     }
 
-    /// Returns true if a uniformly distributed 64-bit value falls within the fraction. As in Envoy, the test is `random
-    /// % denominator < numerator`.
+    /// Returns true if the request with the uniformly distributed 64-bit value `random` is among the requests that this
+    /// fraction selects. As in Envoy, the test is `random % denominator < numerator`.
     #[must_use]
     pub fn covers(self, random: u64) -> bool {
         self.denominator != 0 && random % u64::from(self.denominator) < u64::from(self.numerator)

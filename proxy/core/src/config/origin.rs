@@ -1,4 +1,5 @@
-//! Identifies the API resource from which a piece of configuration was generated, so that error responses can name it.
+//! Identifies the API resource from which a piece of configuration was generated, so that error responses can name that
+//! resource.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Policies of a route: retries, hashes, rewrites, redirects, direct responses, mirrors.
+//! The policies of a route: retries, request hashing, rewrites, redirects, direct responses and request mirroring.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub struct RetryPolicy {
     /// A request is retried only if at least one of these request header matchers matches. An empty list allows all
     /// requests.
     pub retriable_request_headers: Vec<HeaderMatcher>,
-    /// Upper bound of the first backoff. Envoy's default is 25 ms.
+    /// Upper bound of the randomized backoff before the first retry. Envoy's default is 25 ms.
     pub base_interval: Duration,
     /// Maximum backoff. Envoy's default is ten times `base_interval`.
     pub max_interval: Duration,
@@ -123,7 +123,7 @@ pub enum HashSource {
         /// A rewrite to apply to each value before hashing.
         rewrite: Option<RegexRewrite>,
     },
-    /// A cookie's value. If the cookie is absent and `ttl` is set, the proxy generates it.
+    /// The value of a cookie. If the request does not have the cookie and `ttl` is set, the proxy generates the cookie.
     Cookie {
         /// The cookie's name.
         name: Arc<str>,

@@ -101,7 +101,8 @@ pub struct RateLimitFilter {
 pub struct RateLimit {
     /// The stage number. This entry applies only to rate limit filters that have the same stage.
     pub stage: u32,
-    /// Each action adds one entry. If an action yields no entry and cannot be skipped, no descriptor is generated.
+    /// The actions, each of which adds one entry to the descriptor. If an action yields no entry and cannot be skipped,
+    /// the whole descriptor is omitted.
     pub actions: Vec<DescriptorAction>,
 }
 
@@ -124,7 +125,7 @@ pub enum DescriptorAction {
     },
     /// `remote_address`: the client's address.
     RemoteAddress,
-    /// `masked_remote_address`: the client's network.
+    /// Adds a `masked_remote_address` entry, whose value is the client's address masked to a network prefix.
     MaskedRemoteAddress {
         /// Prefix length for IPv4 addresses.
         v4_bits: u8,

@@ -68,7 +68,7 @@ pub enum NetworkAuthzFilter {
     Authorizer(Arc<Authorizer>),
 }
 
-/// An RBAC policy. It matches if any of its principals and any of its permissions match.
+/// An RBAC policy. The policy matches a request if at least one principal and at least one permission match.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AccessPolicy {
     /// The policy name.

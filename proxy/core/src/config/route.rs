@@ -28,7 +28,8 @@ pub struct RouteParts {
     pub virtual_hosts: Vec<VirtualHost>,
     /// Header changes that apply to all virtual hosts.
     pub headers: HeaderChanges,
-    /// Whether the header changes of the most specific level are applied last, so that they take precedence.
+    /// Whether the header changes of the most specific configuration level (for example, a route instead of its virtual
+    /// host) are applied last, so that they take precedence.
     pub most_specific_header_mutations_wins: bool,
     /// Whether a port in the request's authority is ignored when a virtual host is chosen.
     pub ignore_port_in_host_matching: bool,
@@ -199,7 +200,7 @@ pub struct RouteForward {
     pub path_rewrite: Option<PathRewrite>,
     /// How `:authority` is rewritten.
     pub host_rewrite: Option<HostRewrite>,
-    /// Whether the original `:authority` is appended to `x-forwarded-host` when it is rewritten.
+    /// Whether the original `:authority` is appended to `x-forwarded-host` when the route rewrites `:authority`.
     pub append_x_forwarded_host: bool,
     /// Timeout from the end of the request to the end of the response. Envoy's default is 15 s, and zero disables it.
     pub timeout: Option<Duration>,
@@ -207,7 +208,8 @@ pub struct RouteForward {
     pub idle_timeout: Option<Duration>,
     /// Maximum duration of the stream.
     pub max_stream_duration: Option<MaxStreamDuration>,
-    /// Envoy's deprecated upper limit for the `grpc-timeout` header. `None` ignores the header.
+    /// The upper limit for the timeout that a client requests in the `grpc-timeout` header. Envoy has deprecated this
+    /// field. If it is `None`, the header is ignored.
     pub max_grpc_timeout: Option<Duration>,
     /// Offset to subtract from the `grpc-timeout` value.
     pub grpc_timeout_offset: Option<Duration>,

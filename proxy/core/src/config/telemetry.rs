@@ -19,7 +19,8 @@ pub struct Tracing {
     pub max_path_bytes: usize,
     /// Custom attributes that are exported to a collector in addition to the standard ones.
     pub tags: Vec<SpanTag>,
-    /// The external collector. `None` sends spans to the built-in trace store on the servers.
+    /// The external trace collector. If it is `None`, spans are sent to the built-in trace store on the control plane
+    /// servers.
     pub collector: Option<Arc<Collector>>,
 }
 

@@ -19,8 +19,8 @@ pub enum SecretSource {
 /// How a peer certificate is verified.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ValidationContext {
-    /// The CA bundle. Without a bundle, the peer certificate is verified against the system trust roots if
-    /// `system_roots` is set. If neither is set, any certificate is accepted.
+    /// The CA bundle. If there is no bundle and `system_roots` is true, the peer certificate is verified against the
+    /// system trust roots. If there is no bundle and `system_roots` is false, any certificate is accepted.
     pub trusted_ca: Option<SecretSource>,
     /// Whether to trust the system's root CAs.
     pub system_roots: bool,
@@ -54,7 +54,7 @@ pub struct DownstreamTls {
 pub struct UpstreamTls {
     /// The SNI to send, if any.
     pub sni: Option<Arc<str>>,
-    /// Whether the request's `:authority` is used as the SNI instead.
+    /// Whether the request's `:authority` is sent as the SNI instead of the `sni` field.
     pub auto_sni: bool,
     /// Whether the server certificate must have a SAN that matches the SNI or `:authority`.
     pub auto_san_validation: bool,

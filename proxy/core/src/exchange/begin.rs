@@ -85,7 +85,8 @@ impl Exchange {
         if exchange.reject_disallowed_upgrade(&hcm, effects) {
             return exchange;
         }
-        // An upgraded request has no end, so do not start the timeouts that are measured from the end of the request.
+        // After a protocol upgrade, the client keeps sending data, so the request does not end here. Do not start the
+        // timeouts that are measured from the end of the request.
         if ended && exchange.upgrade.is_none() {
             exchange.request_ended = Some(context.now);
         }

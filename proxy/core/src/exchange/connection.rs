@@ -38,7 +38,7 @@ impl Protocol {
 /// The identity in a client certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerCertificate {
-    /// The certificate details as an `x-forwarded-client-cert` element for the upstream.
+    /// The certificate details, formatted as an element of the `x-forwarded-client-cert` header that is sent upstream.
     pub forwarded: HeaderValue,
     /// The URI SANs, which include the SPIFFE ID of a mesh workload.
     pub uris: Vec<Box<str>>,
@@ -77,8 +77,8 @@ pub struct Connection {
     pub server_name: Option<Arc<str>>,
     /// The filter chain's name.
     pub filter_chain: Arc<str>,
-    /// The address of this host, which replaces a loopback client address in `x-forwarded-for`. `None` uses the local
-    /// address.
+    /// The IP address of the proxy's workload. It replaces a loopback client address in `x-forwarded-for`. If it is
+    /// `None`, the connection's local address is used.
     pub node_address: Option<IpAddr>,
     /// A unique connection ID.
     pub id: u64,
@@ -111,7 +111,8 @@ impl Connection {
         }
     }
 
-    /// Returns the address of this host.
+    /// Returns the IP address of the proxy's workload, or the connection's local IP address if the workload's address
+    /// is not set.
     pub(super) fn host_address(&self) -> IpAddr {
         self.node_address.unwrap_or(self.local.ip())
     }

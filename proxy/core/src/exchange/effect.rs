@@ -30,7 +30,7 @@ pub struct ResponseHead {
 pub enum Event<'a> {
     /// The request body and trailers have been received completely.
     RequestEnd,
-    /// The request body exceeds the buffer limit. It is still forwarded, but not buffered any further.
+    /// The request body exceeds the buffer limit. The body is still forwarded, but is no longer buffered.
     BodyTooLarge,
     /// The attempt was assigned a stream on an upstream connection.
     Attached(Lease),
@@ -40,7 +40,8 @@ pub enum Event<'a> {
     UpstreamReset(ResetReason, &'a str),
     /// An informational response (1xx other than 101) arrived and is forwarded.
     Informational,
-    /// The response head arrived. If it is to be forwarded, the exchange modifies it in place.
+    /// The response head arrived. If the exchange decides to forward the response, the exchange modifies the head in
+    /// place.
     Head {
         /// The response head.
         head: &'a mut ResponseHead,
@@ -82,8 +83,8 @@ pub enum Effect {
     Mirror(MirrorRequest),
     /// Call the rate limit service.
     CallRateLimit(RateLimitQuery),
-    /// Call an external authorization service once the required part of the body is buffered. The timeout starts at
-    /// that point.
+    /// Call an external authorization service as soon as the part of the request body that the check needs has been
+    /// buffered. The timeout of the call starts only after the buffering.
     CallAuthorizer(Arc<Authorizer>),
     /// Record an authentication or authorization decision in statistics and logs.
     AuthDecision(Verdict),
@@ -182,7 +183,7 @@ pub enum Authorization {
 pub struct AuthzMutations {
     /// Changes to the request headers.
     pub request: Vec<HeaderEdit>,
-    /// Request headers to remove after those changes.
+    /// The request headers to remove after the changes in `request` have been applied.
     pub removed: Vec<HeaderName>,
     /// Query parameters to set, or to remove if the value is `None`.
     pub parameters: Vec<(String, Option<String>)>,

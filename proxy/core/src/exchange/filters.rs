@@ -173,7 +173,8 @@ impl Exchange {
         };
         let (status, grpc) = match abort {
             Abort::Http(status) => (status, None),
-            // A gRPC abort has the HTTP status 200, which is what a non-gRPC client sees.
+            // A request that is aborted with a gRPC status gets the HTTP status 200. A non-gRPC client sees only this
+            // HTTP status.
             Abort::Grpc(status) => (200, Some(status)),
         };
         self.reply(

@@ -1,5 +1,5 @@
-//! Sanitizes headers and adds the proxy's own headers, like Envoy's `ConnectionManagerUtility`. This applies to every
-//! request and response, regardless of the route.
+//! Sanitizes headers and adds the proxy's own headers, like Envoy's `ConnectionManagerUtility`. These changes apply to
+//! every request and response, regardless of the route.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -167,8 +167,8 @@ pub(super) fn mutate_request_headers(
     if !present.forwarded_proto && !hcm.use_remote_address {
         headers.insert(FORWARDED_PROTO, scheme);
     }
-    // HTTP/1 requests carry no scheme. Use the `x-forwarded-proto` of a trusted proxy, or else derive it from the
-    // connection.
+    // HTTP/1 requests carry no scheme. Take the scheme from the `x-forwarded-proto` header of a trusted proxy, or else
+    // derive the scheme from the connection.
     if connection.protocol != Protocol::Http2
         && let Some(scheme) = headers.get(&FORWARDED_PROTO)
     {
@@ -253,7 +253,8 @@ pub(super) fn mutate_response_headers(
         ServerHeader::PassThrough => false,
     };
     if server {
-        // The name is almost always one of these defaults, which need no allocation.
+        // The server name is almost always one of these defaults, for which a header value can be created without
+        // allocating.
         let name = match &*hcm.server_name {
             "envoy" => Some(HeaderValue::from_static("envoy")),
             "istio-envoy" => Some(HeaderValue::from_static("istio-envoy")),
@@ -321,8 +322,8 @@ fn keep_trailers_only(headers: &mut Headers) {
     }
 }
 
-/// Returns the address in `x-forwarded-for` after skipping `skip` entries from the end, and whether it is the only
-/// entry.
+/// Returns an address from `x-forwarded-for`: the last address that remains after `skip` entries are skipped from the
+/// end. Also returns whether that address is the only entry in the header.
 fn last_forwarded(headers: &Headers, skip: usize) -> Option<(IpAddr, bool)> {
     let name = FORWARDED_FOR;
     let all = crate::head::joined(headers, &name)?;
@@ -333,7 +334,7 @@ fn last_forwarded(headers: &Headers, skip: usize) -> Option<(IpAddr, bool)> {
 
 fn append_forwarded_for(headers: &mut Headers, connection: &Connection) {
     let remote = connection.remote.ip();
-    // If the client's address is a loopback address, record the address of this host instead.
+    // If the client's address is a loopback address, record the address of the proxy's workload instead.
     let entry = if remote.is_loopback() {
         connection.host_address()
     } else {

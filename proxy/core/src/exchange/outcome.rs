@@ -57,8 +57,8 @@ impl Exchange {
         &self.details
     }
 
-    /// Returns the values that format strings refer to. The runtime adds the values that only the runtime knows, such
-    /// as byte counts and the upstream local address.
+    /// Returns the request attributes that format strings can refer to. The runtime must add the attributes that the
+    /// exchange does not know, such as byte counts and the local address of the upstream connection.
     #[must_use]
     pub fn stream_info<'a>(&'a self, response: Option<&'a Headers>) -> StreamInfo<'a> {
         let connection = &*self.connection;

@@ -117,7 +117,8 @@ impl LocalReply {
         self
     }
 
-    /// Records that the router has started host selection. This allows the reply to include the attempt count.
+    /// Records that the router has started host selection, so that the reply can include the number of upstream
+    /// attempts.
     pub fn attempt(mut self) -> LocalReply {
         self.is_attempt = true;
         self

@@ -202,7 +202,8 @@ impl Exchange {
         let connection = self.connection.clone();
         let mut has_control_headers = self.has_control_headers;
         for changes in matched.header_changes() {
-            // The headers that the configuration adds may include `x-envoy-*` headers that control retries.
+            // The configured header additions may include `x-envoy-*` headers that control retries, so assume that the
+            // request now has such headers.
             has_control_headers = true;
             let info = StreamInfo {
                 upstream_cluster: Some(&forwarding.name),

@@ -11,8 +11,9 @@ use crate::time::Nanos;
 use crate::upstream::ClusterStats;
 
 impl Exchange {
-    /// Returns the time at which [`super::Event::Time`] is due, or `None` if no timer is pending. The event may find
-    /// that no timeout has expired, because body activity in the meantime postpones the idle deadlines.
+    /// Returns the time at which the runtime must send [`super::Event::Time`], or `None` if no timer is pending. When
+    /// the event arrives, it is possible that no timeout has expired, because body activity in the meantime postpones
+    /// the idle deadlines.
     #[must_use]
     pub fn deadline(&self) -> Option<Nanos> {
         if self.stage == Stage::Done {
@@ -35,8 +36,8 @@ impl Exchange {
         .min()
     }
 
-    /// Returns the part of [`Exchange::deadline`] that still applies once the upstream has sent its whole response: the
-    /// stream idle timeout and the maximum stream duration.
+    /// Like [`Exchange::deadline`], but considers only the timeouts that still apply after the upstream has sent its
+    /// whole response: the stream idle timeout and the maximum stream duration.
     #[must_use]
     pub fn downstream_deadline(&self) -> Option<Nanos> {
         if self.stage == Stage::Done {

@@ -169,8 +169,8 @@ pub enum Operator {
     PeerIdentity,
     /// `TRACE_ID`.
     Trace,
-    /// The name of an Envoy operator that never has a value in this proxy, such as filter state and most certificate
-    /// fields.
+    /// An Envoy operator, given by name, that never has a value in this proxy. Examples are the operators for filter
+    /// state and for most certificate fields.
     Absent(Arc<str>),
 }
 
@@ -347,7 +347,8 @@ fn millis(value: Option<Duration>, out: &mut String) -> bool {
 }
 
 fn flags(flags: Flags, long: bool, out: &mut String) -> bool {
-    // An empty set is written as `-`, which counts as a value and not as missing.
+    // An empty set of flags is written as `-`. This output counts as the operator's value, so the value is not reported
+    // as missing.
     if long {
         put(out, flags.long());
     } else {

@@ -153,7 +153,7 @@ fn operator_by_name(name: &str, argument: Option<&str>) -> Result<Operator, Stri
     })
 }
 
-/// Returns true for the Envoy operators whose values this proxy does not have.
+/// Returns true if `name` is a valid Envoy operator for which this proxy never has a value.
 fn is_known_but_absent(name: &str) -> bool {
     name.starts_with("DOWNSTREAM_PEER_")
         || name.starts_with("DOWNSTREAM_LOCAL_")

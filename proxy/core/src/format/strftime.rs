@@ -3,7 +3,8 @@
 use super::put;
 
 /// Formats a time, given in nanoseconds since the Unix epoch, with a `strftime` format. Supports Envoy's `%f` (nine
-/// fractional digits), `%1f` to `%9f` (that many digits) and `%s`. An empty format produces `2006-01-02T15:04:05.000Z`.
+/// fractional digits), `%1f` to `%9f` (one to nine fractional digits) and `%s`. An empty format produces output of the
+/// form `2006-01-02T15:04:05.000Z`.
 pub fn strftime(format: &str, unix_nanos: u64, out: &mut String) {
     let format = if format.is_empty() {
         "%Y-%m-%dT%H:%M:%S.%3fZ"

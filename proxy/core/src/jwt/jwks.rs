@@ -1,4 +1,4 @@
-//! An issuer's JWKS (RFC 7517), with a cache of the tokens whose signature has been verified.
+//! An issuer's JWKS (RFC 7517), with a cache of the tokens whose signatures have been verified.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,8 +14,8 @@ use super::parse::JwtError;
 const MAX_CACHED_TOKENS: usize = 100;
 const MAX_CACHED_TOKEN_BYTES: usize = 4096;
 
-/// The SHA-256 digest that identifies a cached token. Lookups compare digests instead of tokens, so their timing
-/// reveals nothing about other clients' tokens.
+/// The SHA-256 digest that identifies a cached token. Lookups compare digests instead of tokens, so the duration of a
+/// lookup reveals nothing about the tokens of other clients.
 pub(super) type Digest = [u8; 32];
 
 pub(super) fn digest(text: &str) -> Digest {

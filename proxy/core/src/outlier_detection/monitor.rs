@@ -83,7 +83,7 @@ impl Monitor {
             .after(Duration::from_nanos(self.jitter.load(Ordering::Relaxed)))
     }
 
-    /// Copies the ejection state from `other`, the monitor of the previous host at the same address.
+    /// Copies the ejection state from `other`, which is the monitor of an earlier host that had the same address.
     pub(crate) fn inherit(&self, other: &Monitor) {
         let copy = |to: &AtomicU64, from: &AtomicU64| {
             to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);

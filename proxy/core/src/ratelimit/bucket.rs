@@ -24,7 +24,7 @@ struct State {
     default: Option<Level>,
     /// The bucket of each configured descriptor, in configuration order.
     descriptors: Vec<Option<Level>>,
-    /// The buckets for distinct values of wildcard descriptors.
+    /// The buckets of wildcard descriptors, which match any value of a key. Each distinct value has its own bucket.
     wildcards: Vec<(usize, Entries, Level)>,
 }
 
@@ -81,8 +81,8 @@ impl LimitState {
                 Some((index, entries))
             })
             .collect();
-        // Check the bucket with the lowest fill rate first. It is the most likely to be empty, so a rejected request
-        // consumes fewer tokens from the other buckets.
+        // Check the bucket with the lowest fill rate first, because it is the most likely to be empty. The sooner a
+        // request is rejected, the fewer tokens it takes from the other buckets.
         matched.sort_by(|(one, _), (other, _)| {
             rate(&limit.descriptors[*one].bucket)
                 .total_cmp(&rate(&limit.descriptors[*other].bucket))

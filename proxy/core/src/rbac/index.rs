@@ -1,8 +1,9 @@
 //! A prefix index that narrows down which RBAC policies can match a request.
 //!
 //! Most policies match only if some attribute (the path, a principal, a claim) starts with one of a few prefixes. If a
-//! policy has several such conditions, it is indexed under the condition whose prefixes the fewest other policies use.
-//! The index only rules policies out: every remaining candidate is still evaluated in full.
+//! policy has several such conditions, the index uses the rarest condition, which is the condition whose prefixes
+//! appear in the fewest other policies. The index only rules policies out: every remaining candidate is still evaluated
+//! in full.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -36,7 +37,8 @@ type IndexKey = (Attribute, String);
 #[derive(Clone, Debug, PartialEq)]
 struct Entry {
     prefix: String,
-    /// The index of the entry with the longest prefix that is a proper prefix of this entry's `prefix`.
+    /// The index of the parent entry. Of all entries whose `prefix` is a proper prefix of this entry's `prefix`, the
+    /// parent has the longest `prefix`.
     parent: Option<usize>,
     policies: Vec<usize>,
 }

@@ -168,7 +168,7 @@ pub(crate) fn grpc_status(headers: &Headers) -> Option<u64> {
         .and_then(crate::decimal::parse_number)
 }
 
-/// Returns the HTTP status that a gRPC status counts as in outlier detection.
+/// Converts a gRPC status to the equivalent HTTP status, for use in outlier detection.
 #[must_use]
 pub fn grpc_to_http(status: u64) -> u16 {
     match status {

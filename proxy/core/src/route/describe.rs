@@ -6,7 +6,7 @@ use crate::config::{
     HeaderMatch, HeaderMatcher, PathMatch, QueryMatch, StringMatch, StringMatcher,
 };
 
-/// Describes a string matcher as a phrase that follows "must".
+/// Describes a string matcher as a verb phrase. The caller puts the word "must" in front of the phrase.
 fn string(matcher: &StringMatcher) -> String {
     let case = if matcher.ignore_case {
         " (case-insensitive)"
@@ -26,7 +26,8 @@ fn presence(present: bool) -> String {
     if present { "be present" } else { "be absent" }.to_owned()
 }
 
-/// Describes a path matcher as a phrase that follows "must".
+/// Describes a path matcher as a verb phrase, such as `begin with "/api"`. The caller puts the word "must" in front of
+/// the phrase.
 pub fn path(matcher: &PathMatch) -> String {
     match matcher {
         PathMatch::Prefix(text) => format!("begin with {text:?}"),
@@ -39,7 +40,8 @@ pub fn path(matcher: &PathMatch) -> String {
     }
 }
 
-/// Describes a header matcher, which may be inverted, as a phrase that follows "must".
+/// Describes a header matcher, which may be inverted, as a verb phrase. The caller puts the word "must" in front of the
+/// phrase.
 pub fn header(matcher: &HeaderMatcher) -> String {
     let description = match &matcher.matcher {
         HeaderMatch::Present(present) => presence(*present),
@@ -49,7 +51,7 @@ pub fn header(matcher: &HeaderMatcher) -> String {
     format!("{}{description}", if matcher.invert { "not " } else { "" })
 }
 
-/// Describes a query parameter matcher as a phrase that follows "must".
+/// Describes a query parameter matcher as a verb phrase. The caller puts the word "must" in front of the phrase.
 pub fn query(matcher: &QueryMatch) -> String {
     match matcher {
         QueryMatch::Present(present) => presence(*present),

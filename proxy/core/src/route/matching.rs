@@ -149,8 +149,8 @@ fn starts_with(text: &str, prefix: &str, ignore_case: bool) -> bool {
         text.get(..prefix.len())
             .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     } else {
-        // Prefixes in one virtual host usually differ at the end, so comparing the last byte first avoids most `memcmp`
-        // calls.
+        // The route prefixes of one virtual host usually differ in their last byte. Comparing that byte first rejects
+        // most prefixes without a `memcmp` call.
         let (text, prefix) = (text.as_bytes(), prefix.as_bytes());
         text.get(..prefix.len())
             .is_some_and(|start| start.last() == prefix.last() && start == prefix)

@@ -35,8 +35,8 @@ pub struct MatchedRoute {
     weighted: Option<u32>,
 }
 
-/// Finds the route for a request. `random_value` is drawn once per request and decides `runtime_fraction` matches and
-/// the weighted cluster. `internal` is true for an internal client.
+/// Finds the route for a request. `random_value` is generated once per request. It decides `runtime_fraction` matches
+/// and selects the weighted cluster. `internal` is true if the client counts as internal.
 #[must_use]
 pub fn find(
     configuration: &Arc<RouteConfiguration>,
@@ -131,7 +131,8 @@ pub fn choose_weighted(clusters: &[WeightedCluster], random_value: u64) -> Optio
     u32::try_from(index).ok()
 }
 
-/// Returns true if the client used HTTPS, according to `x-forwarded-proto` if a trusted proxy set it.
+/// Returns true if the client used HTTPS. If a trusted proxy set `x-forwarded-proto`, that header determines the
+/// result.
 fn is_https(head: &RequestHead) -> bool {
     match head.first("x-forwarded-proto") {
         Some(scheme) => scheme.eq_ignore_ascii_case("https"),

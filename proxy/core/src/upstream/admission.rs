@@ -15,7 +15,7 @@ use crate::planted;
 pub struct PoolView {
     /// Whether a connection can accept a stream immediately.
     pub ready: bool,
-    /// The total number of streams that the connections still being opened will accept. An HTTP/1 connection accepts
+    /// The total stream capacity of all connections that are still being opened. An HTTP/1 connection has a capacity of
     /// one stream.
     pub connecting_capacity: u32,
     /// Number of pending requests.
@@ -106,9 +106,10 @@ pub fn attach(cluster: &ClusterState, host: &Arc<Host>, priority: Priority) -> O
     })
 }
 
-/// Returns a permit if the pool should open a connection. A connection is opened if the pending requests exceed the
-/// capacity of the connections still being opened, and the limits allow another connection. A pool without connections
-/// may open its first connection regardless of the limits, because its requests would otherwise wait forever.
+/// Returns a permit if the pool should open a connection. A connection is opened if two conditions hold: there are more
+/// pending requests than `pool.connecting_capacity`, and the circuit breaker limits allow another connection. A pool
+/// without connections may open its first connection regardless of the limits, because its requests would otherwise
+/// wait forever.
 #[must_use]
 pub fn connect(
     cluster: &ClusterState,

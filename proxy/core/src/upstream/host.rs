@@ -1,4 +1,5 @@
-//! An upstream host, shared by all workers and by all configuration versions that contain it.
+//! An upstream host. The host is shared by all workers, and by all versions of the configuration in which the host
+//! appears.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

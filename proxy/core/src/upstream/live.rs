@@ -21,8 +21,9 @@ struct Slot {
     state: OnceLock<Arc<ClusterState>>,
 }
 
-/// The active configuration and the runtime state of its clusters. A `LiveConfig` is never restructured in place. Each
-/// update replaces it atomically, so its routes, clusters and endpoints are consistent with each other.
+/// The active configuration and the runtime state of its clusters. The set of routes, clusters and endpoints in a
+/// `LiveConfig` never changes. Each update atomically replaces the whole `LiveConfig`, so these resources are always
+/// consistent with each other.
 #[derive(Debug)]
 pub struct LiveConfig {
     snapshot: Snapshot,

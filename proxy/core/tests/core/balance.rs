@@ -126,8 +126,9 @@ fn twox(text: &str) -> u64 {
     twox_hash::XxHash64::oneshot(0, text.as_bytes())
 }
 
-/// Returns true if each host is always within three picks of its weighted share. The exact sequence is not checked,
-/// because the order of picks with equal deadlines depends on floating-point rounding, in Envoy as well as here.
+/// Returns true if, at every point in `sequence`, each host has been picked as often as its weight implies, with a
+/// tolerance of three picks. The exact sequence is not checked. In both Envoy and this proxy, the order of picks with
+/// equal scheduler deadlines depends on floating-point rounding.
 fn is_even(sequence: &str) -> bool {
     let sum: u32 = WEIGHTS.iter().sum();
     let mut picks = [0u32; 8];
@@ -165,7 +166,7 @@ fn weighted_round_robin_matches_envoy() {
     }
 }
 
-/// Weights 3 and 1 give three picks of A and one of B in every cycle.
+/// With weights 3 and 1, every cycle picks host A three times and host B once.
 #[test]
 fn edf_gives_aaab() {
     let weights = [3.0, 1.0];
@@ -174,8 +175,8 @@ fn edf_gives_aaab() {
         .filter_map(|_| edf.next(|index| weights[index as usize]))
         .map(|index| if index == 0 { 'A' } else { 'B' })
         .collect();
-    // A's deadlines are sums of 1/3, which are not exact in floating point. As in Envoy, the position of B within a
-    // cycle therefore varies.
+    // The scheduler deadlines of host A are sums of 1/3, which floating point cannot represent exactly. Because of the
+    // rounding errors, the position of host B varies from cycle to cycle, as it does in Envoy.
     assert!(sequence.starts_with("AABA"), "{sequence}");
     for four in sequence.as_bytes().chunks(4) {
         let others = four.iter().filter(|pick| **pick == b'B').count();
@@ -246,8 +247,8 @@ proptest! {
         prop_assert_eq!(chosen.is_some(), hosts > 0);
     }
 
-    /// Removing a host from the ring remaps the keys of that host, and only a few other keys, which move because the
-    /// ring is rescaled.
+    /// Removing a host from the ring remaps the keys of that host. Only a few other keys are remapped, as a side effect
+    /// of rescaling the ring.
     #[test]
     fn rings_are_stable(gone in 1u8..20, keys in prop::collection::vec(any::<u64>(), 200)) {
         let all = ring_of(&(1..=20).collect::<Vec<u8>>());
@@ -429,8 +430,8 @@ fn random_and_idle_least_request_are_uniform() {
     }
 }
 
-/// Least request samples two hosts with replacement. The busier of two hosts is therefore selected only if it is
-/// sampled both times.
+/// The least request load balancer samples two hosts with replacement and picks the less busy sample. In a cluster of
+/// two hosts, the busier host is therefore selected only if both samples are that host.
 #[test]
 fn least_request_picks_two_with_replacement() {
     let cluster = state(Cluster {

@@ -445,8 +445,8 @@ impl Driver {
         self.on(request, Event::RateLimit(response));
     }
 
-    /// Checks that a retry uses a previously unattempted host if a healthy such host exists, and that no attempt starts
-    /// on a host that was removed from the configuration.
+    /// Checks two properties of an attempt. A retry must go to a healthy host that the request has not tried yet, if
+    /// there is such a host. No attempt may start on a host that was removed from the configuration.
     fn check_attempt(&self, request: usize, cluster: &ClusterState, host: &Arc<Host>) {
         let current = self
             .live

@@ -212,7 +212,7 @@ fn retry_conditions_match_only_their_failures() {
     }
 }
 
-/// A retry counts against the circuit breaker during its backoff and also afterwards, until its response arrives.
+/// A retry counts against the circuit breaker's retry limit from the start of its backoff until its response arrives.
 #[test]
 fn in_flight_retries_count_against_the_limit() {
     let mut action = forward("c");

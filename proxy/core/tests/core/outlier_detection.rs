@@ -62,7 +62,8 @@ fn the_fifth_consecutive_error_ejects_at_once() {
     assert!(host.is_ejected());
 }
 
-/// With the default `max_ejection_percent` of 10, a cluster with fewer than ten hosts never ejects.
+/// With the default `max_ejection_percent` of 10, a cluster with fewer than ten hosts never ejects a host, because one
+/// host would be more than 10% of the cluster.
 #[test]
 fn few_hosts_never_eject_by_default() {
     for (count, ejects) in [(1, false), (9, false), (10, true), (19, true)] {

@@ -1,5 +1,5 @@
-//! Checks that enabling each planted bug violates a property that holds without the bug. The violation must be found
-//! within a fixed number of seeds.
+//! Checks that the tests detect each planted bug: with the bug enabled, a property that normally holds must be violated
+//! within a fixed number of random seeds.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

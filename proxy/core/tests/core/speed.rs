@@ -20,8 +20,8 @@ use crate::fixtures::{
     catch_all_host, cluster, connection, forward, hcm, rng, route, routes, snapshot,
 };
 
-/// Number of batches. Each batch takes about a millisecond, so even on a busy machine at least one batch runs without
-/// being preempted. The fastest batch is reported.
+/// Number of measurement batches. Only the fastest batch is reported. Each batch takes about a millisecond, which is
+/// short enough that at least one batch runs without being preempted, even on a busy machine.
 const BATCHES: u32 = 50;
 const BATCH: u32 = 1_000;
 
@@ -39,9 +39,9 @@ pub fn measure(label: &str, mut work: impl FnMut()) -> f64 {
     per_item
 }
 
-/// Measures a request from its head to the end of the response. The configuration has ten routes, of which the last
-/// matches, and least-request load balancing over ten hosts. Circuit breakers and outlier detection are enabled, and up
-/// to two retries are allowed.
+/// Measures the time to process a request, from its head to the end of the response. The configuration has ten routes,
+/// and only the last route matches. The cluster uses least request load balancing over ten hosts. Circuit breakers and
+/// outlier detection are enabled, and up to two retries are allowed.
 #[test]
 fn a_request_costs_microseconds_at_most() {
     let mut all = Vec::new();

@@ -110,12 +110,12 @@ pub(super) fn step(state: Chunked, buffer: &mut BytesMut) -> Result<(Chunked, St
             Chunked::DataEnd => {
                 if buffer.len() < 2 {
                     if buffer.first().is_some_and(|byte| *byte != b'\r') {
-                        return Err(BodyError::Chunk("a chunk is longer than its size"));
+                        return Err(BodyError::Chunk("a chunk is longer than its declared size"));
                     }
                     return Ok((state, Step::More));
                 }
                 if &buffer[..2] != b"\r\n" {
-                    return Err(BodyError::Chunk("a chunk is longer than its size"));
+                    return Err(BodyError::Chunk("a chunk is longer than its declared size"));
                 }
                 buffer.advance(2);
                 state = Chunked::Size;

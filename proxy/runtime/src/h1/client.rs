@@ -1,5 +1,6 @@
-//! An HTTP/1.1 upstream connection. The connection carries one request at a time. It has no task of its own: the task
-//! that awaits the response drives it, and the owner of an idle connection monitors it with [`Connection::poll_idle`].
+//! An HTTP/1.1 upstream connection. The connection carries one request at a time and has no task of its own. During a
+//! request, the task that awaits the response drives the connection. While the connection is idle, its owner monitors
+//! it with [`Connection::poll_idle`].
 
 use std::any::Any;
 use std::future::Future;
@@ -148,7 +149,7 @@ pub struct ResponseFuture {
 }
 
 /// Sends a request, with an optional `extra` hop-by-hop header. The connection is returned to `pool` when the response
-/// body completes. Dropping the future or the body earlier closes the connection.
+/// body completes. If the returned future or the response body is dropped before then, the connection is closed.
 #[must_use]
 pub fn send(
     mut connection: Box<Connection>,

@@ -41,10 +41,10 @@ impl Default for Limits {
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum HeadError {
     /// The head exceeds the size limit (status 431).
-    #[error("the head is too large")]
+    #[error("the header section is too large")]
     TooLarge,
     /// The head exceeds the header count limit (status 431).
-    #[error("the head has too many headers")]
+    #[error("the message has too many headers")]
     TooMany,
     /// The head is malformed (status 400).
     #[error("{0}")]
@@ -189,12 +189,12 @@ pub struct ResponseHead {
 fn parser_error(error: httparse::Error) -> HeadError {
     match error {
         httparse::Error::TooManyHeaders => HeadError::TooMany,
-        httparse::Error::HeaderName => HeadError::Malformed("a header's name is malformed"),
-        httparse::Error::HeaderValue => HeadError::Malformed("a header's value is malformed"),
-        httparse::Error::NewLine => HeadError::Malformed("a line end is malformed"),
-        httparse::Error::Status => HeadError::Malformed("the status is malformed"),
+        httparse::Error::HeaderName => HeadError::Malformed("a header name is malformed"),
+        httparse::Error::HeaderValue => HeadError::Malformed("a header value is malformed"),
+        httparse::Error::NewLine => HeadError::Malformed("a line ending is malformed"),
+        httparse::Error::Status => HeadError::Malformed("the status code is malformed"),
         httparse::Error::Token => HeadError::Malformed("the request line is malformed"),
-        httparse::Error::Version => HeadError::Malformed("the version is malformed"),
+        httparse::Error::Version => HeadError::Malformed("the HTTP version is malformed"),
     }
 }
 
@@ -202,7 +202,7 @@ fn headers_from(head: &Bytes, parsed: &[httparse::Header<'_>]) -> Result<Headers
     let mut headers = Headers::with_capacity(parsed.len() + SPARE_HEADERS);
     for header in parsed {
         let name = HeaderName::from_bytes(header.name.as_bytes())
-            .map_err(|_| HeadError::Malformed("a header's name is malformed"))?;
+            .map_err(|_| HeadError::Malformed("a header name is malformed"))?;
         // SAFETY: `httparse` accepts exactly the bytes that are valid in a `HeaderValue`. A test checks this for every
         // byte.
         let value =
@@ -230,11 +230,13 @@ pub fn has_token(headers: &Headers, name: &HeaderName, token: &str) -> bool {
 
 /// A `Connection` header that lists this many header names or more is rejected, as in Envoy.
 const MAX_CONNECTION_TOKENS: usize = 10;
-/// The headers that `Connection` must not list. A proxy strips the listed headers, and these headers identify the
-/// client to the next hop. Without them, the next hop could mistake the client for a different client.
+/// The headers that `Connection` must not list. A proxy strips every header that `Connection` lists. The headers in
+/// this array identify the client to the next hop, so stripping them could make the next hop mistake the client for a
+/// different client.
 const PROTECTED_HEADERS: [&str; 3] = ["x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
 
-/// Returns true if the client may ask for the removal of every header that `Connection` lists.
+/// Returns true if the `Connection` header is acceptable. Listing a header in `Connection` asks the proxy to remove
+/// that header, which clients may not do for every header.
 fn connection_header_is_valid(headers: &Headers) -> bool {
     for (index, name) in tokens(headers, &CONNECTION).enumerate() {
         let forwarded = PROTECTED_HEADERS
@@ -258,7 +260,7 @@ fn framing(headers: &Headers) -> Result<Framing, HeadError> {
     let mut lengths = headers.get_all(CONTENT_LENGTH);
     match (codings.next(), lengths.next()) {
         (Some(_), Some(_)) => Err(HeadError::Malformed(
-            "both Content-Length and Transfer-Encoding",
+            "both Content-Length and Transfer-Encoding are set",
         )),
         (Some(coding), None) => {
             if codings.next().is_some() || !coding.as_bytes().eq_ignore_ascii_case(b"chunked") {
@@ -268,7 +270,9 @@ fn framing(headers: &Headers) -> Result<Framing, HeadError> {
         }
         (None, Some(length)) => {
             if lengths.next().is_some() {
-                return Err(HeadError::Malformed("more than one Content-Length"));
+                return Err(HeadError::Malformed(
+                    "more than one Content-Length header is set",
+                ));
             }
             let digits = length.as_bytes();
             if digits.is_empty() || digits.len() > 19 || !digits.iter().all(u8::is_ascii_digit) {
@@ -294,7 +298,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
         Ok(httparse::Status::Complete(length)) if length == head.len() => {}
         Ok(_) => {
             return Err(HeadError::Malformed(
-                "the head does not end at its first empty line",
+                "the header section does not end at the first empty line",
             ));
         }
         Err(error) => return Err(parser_error(error)),
@@ -307,7 +311,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
         .map_err(|_| HeadError::Malformed("the method is malformed"))?;
     let uri = Uri::from_maybe_shared(head.slice_ref(target.as_bytes()))
         .or_else(|_| Uri::from_maybe_shared(escape_target(target.as_bytes())))
-        .map_err(|_| HeadError::Malformed("the target is malformed"))?;
+        .map_err(|_| HeadError::Malformed("the request target is malformed"))?;
     let mut headers = headers_from(head, parsed.headers)?;
     if headers.len() > limits.headers {
         return Err(HeadError::TooMany);
@@ -326,7 +330,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
         return Err(HeadError::Malformed("missing Host header"));
     }
     if hosts > 1 {
-        return Err(HeadError::Malformed("more than one Host"));
+        return Err(HeadError::Malformed("more than one Host header is set"));
     }
     let body = match framing(&headers)? {
         Framing::None => Decoder::length(0),
@@ -337,7 +341,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     let (close, upgrade) = if headers.contains_key(CONNECTION) {
         if !connection_header_is_valid(&headers) {
             return Err(HeadError::Malformed(
-                "Connection lists too many headers or a protected header",
+                "the Connection header lists too many headers or a header that must not be removed",
             ));
         }
         (
@@ -411,7 +415,7 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
         Ok(httparse::Status::Complete(length)) if length == head.len() => {}
         Ok(_) => {
             return Err(HeadError::Malformed(
-                "the head does not end at its first empty line",
+                "the header section does not end at the first empty line",
             ));
         }
         Err(error) => return Err(parser_error(error)),
@@ -419,8 +423,8 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
     let (Some(code), Some(minor)) = (parsed.code, parsed.version) else {
         return Err(HeadError::Malformed("the status line is incomplete"));
     };
-    let status =
-        StatusCode::from_u16(code).map_err(|_| HeadError::Malformed("the status is malformed"))?;
+    let status = StatusCode::from_u16(code)
+        .map_err(|_| HeadError::Malformed("the status code is malformed"))?;
     let headers = headers_from(head, parsed.headers)?;
     let framing = framing(&headers)?;
     // 1xx and 204 responses have no body (RFC 9110 §8.6). If such a response declares a body, its framing is ambiguous.

@@ -33,7 +33,8 @@ pub const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_READ_AHEAD_BYTES: usize = 64 * 1024;
 /// Body chunks are coalesced up to this size before they are written.
 const WRITE_COALESCE_BYTES: usize = 16 * 1024;
-/// How long input is drained after the final response before the connection is reset (Envoy's delayed close).
+/// How long the proxy reads and discards input after the final response before it resets the connection. Envoy calls
+/// this a delayed close.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes that are drained during a delayed close.
 const MAX_LINGER_BYTES: usize = 1024 * 1024;
@@ -90,8 +91,8 @@ struct Shared {
     decoder: Decoder,
     expects_continue: bool,
     failed: Option<BodyError>,
-    /// The sequence number of the current request. The `Incoming` body of an earlier request has a different number,
-    /// which prevents it from reading the current request's data.
+    /// The sequence number of the current request. Each `Incoming` body stores the number of its own request, so the
+    /// body of an earlier request cannot read the data of the current request.
     sequence: u64,
 }
 
@@ -342,8 +343,8 @@ async fn write_body(
     .await
 }
 
-/// Delayed close: drains input so that a client that is still sending can read the last response. Closing with unread
-/// input would reset the connection.
+/// Performs a delayed close: reads and discards input for a while, so that a client that is still sending can read the
+/// last response. Closing a socket that has unread input would reset the connection.
 async fn linger(shared: &Rc<RefCell<Shared>>) {
     let mut read = 0;
     let closing = std::future::poll_fn(|context| {

@@ -30,9 +30,9 @@ use crate::net::Stream;
 
 /// Maximum number of reads per poll, so that other tasks on the worker are not starved.
 const MAX_READS_PER_POLL: u32 = 4;
-/// How long an upstream may leave its connection window at zero before the connection counts as stalled. The threshold
-/// is longer than a usual round trip. If a healthy connection is wrongly considered stalled, the only cost is one more
-/// connection.
+/// How long an upstream may leave its connection-level flow control window at zero before the connection counts as
+/// stalled. The threshold is longer than a typical round trip. If a healthy connection is wrongly considered stalled,
+/// the only cost is that the pool opens one more connection.
 const WINDOW_STALL_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// Handle for sending requests on a connection.
@@ -117,7 +117,8 @@ impl Sender {
     }
 
     /// Returns true if the upstream has stopped replenishing its connection window, so that no request body can be
-    /// sent. Many servers stop replenishing the window as soon as a single handler is not reading its request body.
+    /// sent. On many servers, a single handler that does not read its request body is enough to stall the window of the
+    /// whole connection.
     pub(crate) fn is_stalled(&self) -> bool {
         let since = self.0.borrow().exhausted_since;
         since.is_some_and(|since| since.elapsed() >= WINDOW_STALL_THRESHOLD)

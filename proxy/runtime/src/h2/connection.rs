@@ -23,14 +23,16 @@ mod receive;
 
 /// Amount of unsent output at which streams must wait before sending more DATA.
 pub const MAX_UNSENT_BYTES: usize = 64 * 1024;
-/// Amount of unsent output at which reading pauses. This bounds the queued PING and SETTINGS acknowledgements.
+/// Amount of unsent output at which the connection stops reading input. Each PING or SETTINGS frame that is read queues
+/// an acknowledgement, so this limit bounds the memory that unsent acknowledgements can use.
 const MAX_UNSENT_CONTROL_BYTES: usize = 256 * 1024;
-/// Number of locally reset streams that are remembered so that their late frames can be ignored.
+/// Number of locally reset streams whose IDs are remembered, so that frames that arrive for these streams after the
+/// reset can be ignored.
 const MAX_REMEMBERED_RESETS: usize = 1024;
-/// The Rapid Reset limit (CVE-2023-44487): the maximum number of early resets per `EARLY_RESET_WINDOW`. A reset is
-/// early if the stream has no response yet and was opened less than `EARLY_RESET_WINDOW` ago. Each completed response
-/// allows one more early reset. Envoy has a similar rule: it closes a connection when half of 500 streams are reset
-/// within a second of being opened.
+/// The limit that protects against the Rapid Reset attack (CVE-2023-44487): the maximum number of early stream resets
+/// per `EARLY_RESET_WINDOW`. A reset is early if the stream has no response yet and was opened less than
+/// `EARLY_RESET_WINDOW` ago. Each completed response allows one more early reset. Envoy has a similar rule: it closes a
+/// connection when half of 500 streams are reset within a second of being opened.
 const MAX_EARLY_RESETS: u32 = 250;
 pub(super) const EARLY_RESET_WINDOW: Duration = Duration::from_secs(1);
 
@@ -386,8 +388,8 @@ impl Connection {
         self.ping_acked
     }
 
-    /// Starts a graceful shutdown by sending a GOAWAY with the maximum stream ID, followed by a PING. Because of the
-    /// maximum ID, requests that are already in flight are still served.
+    /// Starts a graceful shutdown by sending a GOAWAY with the maximum stream ID, followed by a PING. A GOAWAY rejects
+    /// only the streams above its ID, so the requests that are already in flight are still served.
     pub(super) fn start_drain(&mut self) {
         if self.goaway_sent.is_none() {
             self.goaway_sent = Some(frame::MAX_STREAM);
@@ -561,8 +563,9 @@ impl Connection {
             if !stream.sent {
                 self.remember_reset(stream_id, abort_reason);
             } else if !stream.received {
-                // Reset the stream to stop the peer from sending. A server has responded without needing the rest of
-                // the request (§8.1). A client does not want the rest of the response.
+                // Reset the stream to stop the peer from sending. In the server role, the local endpoint has responded
+                // without needing the rest of the request (§8.1). In the client role, the local endpoint does not want
+                // the rest of the response.
                 let reason = match self.role {
                     Role::Server => Reason::NO_ERROR,
                     Role::Client => Reason::CANCEL,

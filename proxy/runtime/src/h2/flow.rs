@@ -50,7 +50,8 @@ impl Window {
 }
 
 /// Adds the consumed `bytes` to `unreported`. Returns a WINDOW_UPDATE increment once `unreported` reaches half the
-/// window. This threshold keeps updates rare without making the sender wait.
+/// window. With this threshold, few WINDOW_UPDATE frames are needed, and the sender can use the other half of the
+/// window while the update is in transit.
 pub fn report(unreported: &mut u32, bytes: usize, window: u32) -> Option<u32> {
     *unreported = unreported.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
     if *unreported == 0 || *unreported < window / 2 {

@@ -1,5 +1,5 @@
-//! HPACK header compression (RFC 7541). A field is parsed once, when it enters the dynamic table, so an indexed
-//! reference only costs a clone.
+//! HPACK header compression (RFC 7541). A field is parsed once, when it enters the dynamic table. A later reference to
+//! that table entry only has to clone the parsed field.
 
 mod decode;
 mod encode;

@@ -191,7 +191,7 @@ impl Block {
         self.checked()?;
         let malformed = |message| Err(MessageError::Malformed(message));
         if self.status.is_some() {
-            return malformed(":status in a request");
+            return malformed("a request must not have the :status pseudo-header");
         }
         let Some(method) = self.method else {
             return malformed("missing :method");
@@ -246,7 +246,7 @@ impl Block {
         })
     }
 
-    /// Converts the block to the head of a response to a `request_method` request.
+    /// Converts the block to a response head. `request_method` is the method of the corresponding request.
     ///
     /// # Errors
     /// Fails if the block is malformed or too large.
@@ -291,7 +291,9 @@ impl Block {
             || self.protocol.is_some()
             || self.status.is_some();
         if pseudo {
-            return Err(MessageError::Malformed("a pseudo-header in trailers"));
+            return Err(MessageError::Malformed(
+                "trailers must not contain a pseudo-header",
+            ));
         }
         Ok(self.headers.into())
     }

@@ -86,8 +86,8 @@ async fn serve_stream(
         || status == StatusCode::NO_CONTENT
         || status == StatusCode::NOT_MODIFIED;
     let end = bodiless || body.is_end_stream();
-    // Query the body before borrowing the connection. The body may belong to the same connection, in which case the
-    // query borrows the connection too.
+    // Read the body's size hint before borrowing the connection. The body may belong to the same connection, in which
+    // case `size_hint` borrows the connection too.
     let length = body.size_hint().exact();
     {
         let mut connection = handle.connection.borrow_mut();
@@ -345,8 +345,8 @@ where
     .await
 }
 
-/// Delayed close: drains input so that a client that is still sending can read the last frames. Closing with unread
-/// input would reset the connection.
+/// Performs a delayed close: reads and discards input for a while, so that a client that is still sending can read the
+/// last frames. Closing a socket that has unread input would reset the connection.
 async fn linger(shared: &Shared) {
     let mut read = 0;
     let closing = std::future::poll_fn(|context| {

@@ -1,5 +1,5 @@
-//! HTTP/2 stream state: received data, send window and waker. Whoever owns a stream's [`Handle`] serves the stream.
-//! Dropping the handle ends the stream.
+//! HTTP/2 stream state: received data, send window and waker. The code that owns a stream's [`Handle`] serves the
+//! stream. Dropping the handle ends the stream.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -26,9 +26,9 @@ use crate::h1::BodyError;
 /// Maximum number of 1xx responses before the final response. A peer that sends more is treated as abusive.
 const MAX_INFORMATIONAL: u32 = 16;
 
-/// Chunks smaller than `SMALL_CHUNK_BYTES` are appended to the previous chunk, up to `MERGED_CHUNK_BYTES`. Each queued
-/// chunk has a fixed memory overhead, so without merging, a peer that fills its window with one-byte frames would use
-/// far more memory than the window size.
+/// A received chunk that is smaller than `SMALL_CHUNK_BYTES` is appended to the previous chunk, until the merged chunk
+/// reaches `MERGED_CHUNK_BYTES`. Merging is needed because each queued chunk has a fixed memory overhead. Without
+/// merging, a peer that fills its window with one-byte frames would use far more memory than the window size.
 const SMALL_CHUNK_BYTES: usize = 256;
 const MERGED_CHUNK_BYTES: usize = 16 * 1024;
 
@@ -155,7 +155,8 @@ impl Stream {
     pub(super) fn abort(&mut self, cause: Lost) {
         self.wake();
         if self.locally_initiated && self.received {
-            // The response is complete. The peer only declined the rest of the request (§8.1).
+            // The response has been received completely, so the reset is not an error. It only means that the peer does
+            // not need the rest of the request (§8.1).
             self.sent = true;
             return;
         }
@@ -402,8 +403,8 @@ impl Outgoing {
     ) -> Poll<Result<(), SendBodyError>> {
         loop {
             if !self.chunk.is_empty() {
-                // Query the body before borrowing the connection. The body may belong to the same connection, in which
-                // case the query borrows the connection too.
+                // Call `is_end_stream` before borrowing the connection. The body may belong to the same connection, in
+                // which case that call borrows the connection too.
                 let last = self.body.is_end_stream();
                 let mut borrowed = handle.connection.borrow_mut();
                 let connection = &mut *borrowed;

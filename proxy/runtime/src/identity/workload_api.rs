@@ -40,7 +40,7 @@ const UNAVAILABLE: u16 = 14;
 /// # Errors
 /// Fails if the socket cannot be created.
 pub fn listen(shared: Arc<Shared>, socket: &Path) -> io::Result<()> {
-    // Remove a stale socket left by the previous container.
+    // Remove a stale socket file left by a previous run of the proxy container.
     let _ = std::fs::remove_file(socket);
     let listener = UnixListener::bind(socket)?;
     // Allow all users to connect, because applications do not run as the same user as the proxy.

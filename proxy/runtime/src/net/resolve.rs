@@ -22,7 +22,8 @@ const DNS_PORT: u16 = 53;
 const MAX_ADDRESSES: usize = 256;
 /// Maximum size of a UDP response without EDNS (RFC 1035). Truncated responses are retried over TCP.
 const MAX_UDP_BYTES: usize = 512;
-/// The C library's default and maximum for each `resolv.conf` option.
+/// The default and maximum value of each `resolv.conf` option, as a `(default, maximum)` pair. The values are those of
+/// the C library.
 const NDOTS: (usize, usize) = (1, 15);
 const TIMEOUT_SECS: (usize, usize) = (5, 30);
 const ATTEMPTS: (usize, usize) = (2, 5);

@@ -104,8 +104,9 @@ fn original_destination(stream: &TcpStream, local: SocketAddr) -> SocketAddr {
 }
 
 /// Switches a host-local connection, such as a connection from a sidecar to its application, to Reno congestion
-/// control. A host-local path has no loss or queueing, but the host's default algorithm would still update its model of
-/// the path for every packet. With BBR, those updates are a seventh of the CPU cost of a message.
+/// control. A host-local path has no packet loss or queueing, but the host's default algorithm would still update its
+/// estimates for the path on every packet. With BBR, those updates account for one seventh of the CPU cost of a
+/// message.
 fn use_reno(socket: &impl AsFd) {
     // Reno is built into every kernel and available to unprivileged users.
     let _ = SockRef::from(socket).set_tcp_congestion(b"reno");
@@ -137,9 +138,10 @@ impl Listener for SystemListener {
     }
 }
 
-/// Returns the source address to bind for the destination's IP family. If `source` is one of `INBOUND_SOURCES` and has
-/// the wrong family, returns the inbound source address of the other family, even if the configuration does not list
-/// all pod IPs yet. Without an inbound source address, the connection would be intercepted again and loop forever.
+/// Returns the source address to bind for the destination's IP family. If `source` is one of `INBOUND_SOURCES` but its
+/// family differs from the destination's, returns the `INBOUND_SOURCES` address of the destination's family. This keeps
+/// connections working while the configuration does not list all pod IPs yet. Without a source address from
+/// `INBOUND_SOURCES`, the connection would be intercepted again and loop forever.
 fn source_for(destination: SocketAddr, source: SocketAddr) -> Option<SocketAddr> {
     if source.is_ipv4() == destination.is_ipv4() {
         return Some(source);

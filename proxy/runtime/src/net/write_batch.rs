@@ -1,9 +1,9 @@
 //! Write batching: under load, a worker defers small writes and sends them together after it has processed all ready
 //! events.
 //!
-//! The kernel code for a `send` system call is about as large as the proxy code for a request. If a worker alternates
-//! between sending and handling requests, each kind of code evicts the other from the CPU caches. Back-to-back sends
-//! are therefore cheaper. They also wake a peer on the same host only once for many messages.
+//! A `send` system call runs about as much kernel code as the proxy runs to handle a request. If a worker alternates
+//! between sending and handling requests, the kernel code and the proxy code evict each other from the CPU caches.
+//! Back-to-back sends are therefore cheaper. In addition, a peer on the same host is woken only once for many messages.
 
 use std::cell::RefCell;
 use std::io;
@@ -36,7 +36,7 @@ struct Unsent {
     /// A duplicate file descriptor. It keeps the socket open for the pending bytes after the socket's owner is dropped.
     orphaned: Option<OwnedFd>,
     bytes: Vec<u8>,
-    /// The error that caused a message to be lost. The next write returns it.
+    /// The error that caused a pending message to be lost. The next write to the socket returns this error.
     failed: Option<io::ErrorKind>,
     /// Task that waits for the socket to become writable.
     waiting: Option<AbortHandle>,
@@ -94,7 +94,8 @@ impl Unsent {
     }
 }
 
-/// Spawns a task that sends a message once its socket is writable, even if the socket's owner never polls it again.
+/// Spawns a task that sends a message once its socket is writable. The message is thus sent even if the socket's owner
+/// never polls the socket again.
 fn send_later(message: &Message) -> io::Result<()> {
     let mut unsent = message.borrow_mut();
     let socket = TcpStream::from_std(unsent.duplicate_socket()?.into())?;
@@ -117,8 +118,9 @@ fn send_later(message: &Message) -> io::Result<()> {
     Ok(())
 }
 
-/// The task that sends this thread's batched messages. It never returns. The first message of a batch wakes this task.
-/// The task runs after all tasks that were woken earlier, so their messages join the same batch.
+/// The task that sends this thread's batched messages. The task never returns. It is woken by the first message of a
+/// batch, but runs only after all tasks that were already waiting to run. The messages that those tasks write therefore
+/// join the same batch.
 pub async fn run() {
     std::future::poll_fn(|context| {
         WRITE_BATCH.with_borrow_mut(|batch| {

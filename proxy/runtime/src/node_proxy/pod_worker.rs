@@ -33,7 +33,8 @@ use crate::worker::Worker;
 use crate::xds;
 
 pub(super) const ENROLLMENT_FILE: &str = "order.json";
-/// The same admin and status ports as a sidecar, so that scrapers and debugging tools work unchanged.
+/// The admin and status ports that the worker serves. They are the same as in a sidecar, so that scrapers and debugging
+/// tools work unchanged.
 const PORTS: [(u16, Scope); 4] = [
     (15000, Scope::All),
     (15020, Scope::Agent),
@@ -41,7 +42,7 @@ const PORTS: [(u16, Scope); 4] = [
     (15090, Scope::Metrics),
 ];
 /// The initial and maximum interval at which the worker's readiness is polled. The interval grows by 25% after each
-/// poll. It starts short because the pod's containers do not start until the worker reports readiness.
+/// poll. The initial interval is short, because the pod's containers do not start until the worker reports readiness.
 const INITIAL_READY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_READY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for flushing the last spans after the pod is removed.
@@ -87,7 +88,7 @@ impl PodWorker {
             serde_json::from_slice(&enrollment).context("failed to parse the enrollment file")?;
         let network = enrollment["network"]
             .as_str()
-            .context("the enrollment file has no `network`")?;
+            .context("the enrollment file has no `network` field")?;
         enter_netns(Path::new(network))
             .with_context(|| format!("failed to enter the network namespace {network}"))?;
         // A DestinationRule can name any file as a TLS key, so this thread must not be able to read the node's files.
@@ -109,7 +110,7 @@ impl PodWorker {
             .and_then(|it| it.try_into().ok());
         let text = |name: &str| enrollment[name].as_str().unwrap_or_default();
         let net: Rc<dyn Net> = Rc::new(Marked {
-            mark: mark.context("the enrollment file has no `mark`")?,
+            mark: mark.context("the enrollment file has no `mark` field")?,
             resolver: Resolver::from_config(text("resolv_conf"), text("hosts")),
         });
         let shared = Shared::new(identity.peer, rand::random(), cli::unix_nanos());
@@ -119,7 +120,7 @@ impl PodWorker {
         let control = admin::Control {
             shared: shared.clone(),
             drain,
-            // Quit requests are ignored, because no container waits for the node proxy to exit.
+            // Requests to `/quitquitquit` are ignored, because no container waits for the node proxy to exit.
             quit: CancellationToken::new(),
         };
         for (port, scope) in PORTS {
@@ -163,7 +164,8 @@ impl PodWorker {
         Ok(())
     }
 
-    /// While the pod is not served yet, reports the reason to the node agent. Returns once the pod is served.
+    /// Waits until the worker is ready to serve the pod. In the meantime, reports to the node agent why the worker is
+    /// not ready.
     async fn report_readiness(&self, worker: &Worker) {
         let mut delay = INITIAL_READY_POLL_INTERVAL;
         loop {

@@ -165,8 +165,9 @@ pub fn overrides(all: &[MetricOverride], info: &StreamInfo<'_>) -> Vec<MetricOve
 }
 
 impl std::hash::Hash for Labels {
-    /// Hashes the label values that are stored in an `Arc` by their pointer, which is cheap. Equal values behind
-    /// different pointers form separate series. Such series are merged when the metrics are scraped.
+    /// Label values that are stored in an `Arc` are hashed by pointer instead of by content, because that is cheaper.
+    /// As a result, equal values in different `Arc`s form separate series. Such series are merged when the metrics are
+    /// scraped.
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         fn address<T, H: std::hash::Hasher>(shared: Option<&Arc<T>>, state: &mut H) {
             state.write_usize(shared.map_or(0, |shared| Arc::as_ptr(shared) as usize));

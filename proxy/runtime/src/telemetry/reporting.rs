@@ -224,8 +224,8 @@ fn ejected(shared: &Shared) -> Vec<Ejected> {
     all
 }
 
-/// Returns the totals for TCP connections since the proxy started. TCP connections are long-lived, so these totals are
-/// sampled periodically instead of counting each connection when it closes.
+/// Returns the totals for TCP connections since the proxy started. TCP connections are long-lived, so counting each
+/// connection only when it closes would report its traffic too late. These totals are sampled periodically instead.
 fn connections(shared: &Shared) -> BTreeMap<FlowKey, Counts> {
     let mut all = BTreeMap::<FlowKey, Counts>::new();
     for (labels, series) in shared.istio() {

@@ -37,7 +37,8 @@ const MAX_MESSAGE_BYTES: usize = 16 * 1024;
 /// Maximum number of socket events handled before yielding to the worker's other tasks.
 const MAX_EVENTS: usize = 128;
 
-/// A tunnel's two sockets. All two-element arrays are indexed by side.
+/// A tunnel's two sockets. In each two-element array, index 0 refers to the tunnel's first side and index 1 to its
+/// second side.
 struct Pair {
     sockets: [TcpStream; 2],
     /// Bytes read from each socket and not yet counted.
@@ -119,9 +120,9 @@ fn split_token(token: Token) -> (usize, usize) {
 /// A message's source socket and its range in the scratch buffer.
 type Message = (Token, Range<usize>);
 
-/// Forwards one message from each readable socket. This function uses rustix, whose system calls are inlined. After a
-/// system call, the CPU's return address predictor is cold, and libc's wrappers would add two more function returns
-/// that are likely to be mispredicted.
+/// Forwards one message from each readable socket. This function uses rustix instead of libc, because rustix inlines
+/// its system calls. After a system call, the CPU is likely to mispredict return addresses, and libc's wrappers would
+/// add two more function returns at that point.
 fn forward_ready(
     events: &Events,
     pairs: &mut Slab<Pair>,
@@ -154,7 +155,7 @@ fn forward_ready(
 async fn run(mut poll: AsyncFd<mio::Poll>, pairs: Pairs) {
     let (mut events, mut messages) = (Events::with_capacity(MAX_EVENTS), Vec::new());
     while let Ok(mut ready) = poll.readable_mut().await {
-        // A poll with a zero timeout cannot be interrupted and has no other way to fail.
+        // The result is ignored, because a poll with a zero timeout cannot be interrupted and has no other way to fail.
         let _ = ready
             .get_inner_mut()
             .poll(&mut events, Some(Duration::ZERO));

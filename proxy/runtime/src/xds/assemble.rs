@@ -239,7 +239,8 @@ impl ResourceStore {
             && secrets.iter().all(|name| self.has(Kind::Secret, name))
     }
 
-    /// Returns the update that turns the `current` snapshot into the set of resources that are ready.
+    /// Returns the update that brings the `current` snapshot up to date with the resources that are ready. A resource
+    /// that is still warming is left out of the update, so the snapshot keeps any previous version of that resource.
     #[must_use]
     pub fn update(&self, current: &Snapshot) -> Update {
         let mut update = Update::default();

@@ -1,7 +1,8 @@
 //! The incremental (delta) xDS stream: subscribes to resources, ACKs or NACKs each response, and fails over to another
 //! server when the stream breaks. The accepted configuration stays active during a failover.
 //!
-//! Each stream requests a certificate for a new key, and renews the certificate after half of its lifetime.
+//! On each new stream, the client generates a private key and requests a workload certificate for it. The client renews
+//! the certificate after half of the certificate's lifetime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -40,13 +41,14 @@ const PATH: &str =
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Initial backoff after all servers have failed. It doubles after each failure.
 const MIN_BACKOFF: Duration = Duration::from_millis(25);
-/// Maximum backoff. It bounds how long a proxy takes to find a control plane that has recovered.
+/// Maximum reconnect backoff. It bounds how long a proxy takes to reconnect after the control plane has recovered.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// Envoy's initial fetch timeout. When it expires, a cluster whose endpoints have not arrived becomes active without
-/// endpoints, and a listener whose routes have not arrived responds with 404.
+/// Envoy's initial fetch timeout. When the timeout expires, resources stop waiting for their dependencies. A cluster
+/// that has not received its endpoints becomes active without endpoints. A listener that has not received its routes
+/// responds with 404.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for a certificate renewal. Servers of older releases sign only one key per stream and do not answer a
-/// renewal, so a new stream is opened when this timeout expires.
+/// Timeout for a certificate renewal. Servers of older releases issue only one certificate per stream and do not answer
+/// a renewal request. When this timeout expires, the client therefore opens a new stream to get a new certificate.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A stream that lasts this long counts as healthy and resets the backoff.
 const HEALTHY_STREAM_DURATION: Duration = Duration::from_secs(10);
@@ -110,16 +112,16 @@ struct Client {
     renewing: bool,
 }
 
-/// Receives configuration updates indefinitely. Connects only to the servers in `options`, without tracking the
-/// cluster's members.
+/// Receives configuration updates indefinitely. Connects only to the servers in `options`, and does not track which
+/// servers are members of the cluster.
 pub async fn run(shared: Arc<Shared>, net: Rc<dyn Net>, options: Options) {
     let options = Rc::new(options);
     let servers = Servers::new(net.clone(), options.clone(), None, None);
     run_on(shared, net, options, Rc::new(servers)).await;
 }
 
-/// Like [`run`], but also tracks the cluster's members and fails over from a server that loses quorum. `state_file`
-/// keeps the member list across restarts.
+/// Like [`run`], but also tracks which servers are members of the cluster, and fails over if the current server loses
+/// quorum. The member list is saved in `state_file`, so that it survives restarts.
 pub async fn run_tracking_members(
     shared: Arc<Shared>,
     net: Rc<dyn Net>,
@@ -160,7 +162,7 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
                     tracing::info!(
                         from = server,
                         to = address,
-                        "leaving a server without quorum"
+                        "the control plane server has lost quorum; failing over to another server"
                     );
                     (server, connection) = (address, Some(sender));
                 }
@@ -193,8 +195,8 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
     }
 }
 
-/// Pairs a certificate that was issued for the proxy's CSR with the proxy's private key. Servers of older releases
-/// ignore the CSR and send their own generated key with the certificate.
+/// Combines a received certificate with the proxy's private key, if the certificate was issued for the proxy's CSR.
+/// Servers of older releases ignore the CSR. They generate a key themselves and send that key with the certificate.
 fn with_key(mut parsed: Parsed, key: &PendingKey) -> Result<Parsed, String> {
     if let Parsed::Secret(secret) = &mut parsed
         && let SecretContent::IssuedChain(chain) = secret.content.clone()
@@ -475,7 +477,10 @@ impl Client {
         let mut errors = Vec::new();
         let kind = Kind::from_type_url(&response.type_url);
         if kind.is_none() {
-            errors.push(format!("{} was not subscribed to", response.type_url));
+            errors.push(format!(
+                "received resources of type {}, which the proxy did not subscribe to",
+                response.type_url
+            ));
         }
         for resource in &response.resources {
             let parsed = match &resource.resource {
@@ -531,8 +536,8 @@ impl Client {
             error_detail: nack,
             ..DeltaDiscoveryRequest::default()
         };
-        // Subscribe to the dependencies of clusters and listeners before ACKing them. The server then sends a cluster's
-        // endpoints before the routes that use the cluster.
+        // Before ACKing clusters and listeners, subscribe to the resources that they depend on. With this order, the
+        // server sends a cluster's endpoints before it sends the routes that use the cluster.
         self.subscribe(requests).await?;
         tracing::trace!(
             bytes = request.encoded_len(),

@@ -55,9 +55,9 @@ impl Rotation {
 
     /// Returns the address to try after `failed`.
     ///
-    /// A load balancer or Service spreads proxies over the servers, and may be the only reachable address. The load
-    /// balancer is therefore tried next in two cases: after a stream that was `healthy`, and after a failed attempt to
-    /// connect to a member directly.
+    /// The address of a load balancer or Service is preferred, because it spreads proxies over the servers and may be
+    /// the only reachable address. Such an address is tried next in two cases: after a stream that was `healthy`, and
+    /// after a failed attempt to connect to a member directly.
     fn next(&mut self, failed: &str, healthy: bool) -> String {
         let all = self.candidates();
         let (others, rest): (Vec<_>, Vec<_>) =
@@ -79,8 +79,8 @@ pub(super) struct Servers {
     net: Rc<dyn Net>,
     options: Rc<Options>,
     rotation: RefCell<Rotation>,
-    /// A random number that varies the choice of member and the timing of attempts between proxies. `None` if members
-    /// are not tracked.
+    /// A random number that makes different proxies choose different members and spread their connection attempts over
+    /// time. `None` if members are not tracked.
     seed: Option<u8>,
     file: Option<ServersFile>,
     unsaved: Cell<bool>,
@@ -135,11 +135,12 @@ impl Servers {
         grpc::subscribe(sender, https, server, MEMBERS_PATH, &()).await
     }
 
-    /// Tracks the cluster's members through the reports of `server`. Completes when `server` has lost quorum and
-    /// another server has quorum.
+    /// Tracks the cluster's members through the membership reports that `server` sends. Completes when `server` has
+    /// lost quorum and another server has quorum.
     ///
-    /// The `usable` token is cancelled to signal that the caller may use `server`. This happens once `server` reports
-    /// quorum, or once it turns out to send no reports at all, like servers before version 0.2.0.
+    /// The `usable` token is cancelled to signal that the caller may use `server`. The token is cancelled when `server`
+    /// reports that it has quorum, or when `server` turns out not to send membership reports, which is the case for
+    /// servers before version 0.2.0.
     pub async fn wait_for_failover(
         &self,
         server: &str,

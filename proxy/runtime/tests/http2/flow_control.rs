@@ -6,7 +6,8 @@ use trireme_proxy::h2::{STREAM_WINDOW_BYTES, Sender};
 
 use super::*;
 
-/// Enough streams that their windows add up to many times the connection window.
+/// The number of stalled streams. It is large enough that the stream windows add up to many times the connection
+/// window.
 const STALLED_STREAMS: usize = 40;
 
 /// Sends exactly `bytes` bytes. Each chunk is sent only after the peer has granted enough window for it.
@@ -118,7 +119,8 @@ fn unread_uploads_do_not_block_a_downstream_connection() {
     });
 }
 
-/// Checks padding bytes, and DATA frames on streams that are stalled, were reset by either side, or have already ended.
+/// Checks that every DATA byte is credited back to the connection window exactly once. The test covers padding bytes,
+/// and DATA frames on streams that are stalled, were reset by either side, or have already ended.
 #[test]
 fn every_data_byte_returns_to_the_connection_window_once() {
     let padded = [&[255][..], &[0; 16_383]].concat();

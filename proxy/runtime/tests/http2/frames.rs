@@ -519,7 +519,8 @@ fn client_exceeding_stream_window_is_reset() {
         let mut small = options();
         small.stream_window = 20_000;
         let mut client = Client::new(server_config(small)).await;
-        // Until the client acknowledges the server's SETTINGS, it may use the protocol's default window.
+        // Until the client acknowledges the server's SETTINGS, the client may send as much data as the protocol's
+        // default window allows.
         client.send(&[post(1, "/hang", &[])]).await;
         for _ in 0..3 {
             client.send(&[frame(DATA, 0, 1, &[0; 16_384])]).await;
@@ -540,7 +541,8 @@ fn client_exceeding_stream_window_is_reset() {
             (received_frame.stream, Reason(received_frame.u32_at(0))),
             (3, Reason::FLOW_CONTROL_ERROR)
         );
-        // Unread data beyond the connection window is accepted, up to the stream window.
+        // The server accepts more unread data than the connection window, as long as the data fits in the stream
+        // window.
         let mut wide = options();
         wide.stream_window = 1 << 20;
         let mut client = Client::new(server_config(wide)).await;

@@ -133,7 +133,8 @@ fn name_is_resolved_again_when_ttl_expires() {
         let port = two_upstreams().await;
         let mut cluster = Cluster::new("api", ClusterKind::StrictDns);
         cluster.dns.respect_ttl = true;
-        // If the TTL were ignored, the next refresh would come after the test's timeout.
+        // Set a long fixed refresh interval. If the proxy ignored the TTL and used this interval, the test would time
+        // out before the next refresh.
         cluster.dns.refresh_rate = std::time::Duration::from_secs(3600);
         let mut endpoints = Endpoints::new("api");
         let labels = Arc::new(Labels::default());

@@ -16,7 +16,7 @@ use super::support::{
     with_manager,
 };
 
-/// Enough streams that their windows add up to more than the connection window.
+/// The number of stalled streams. It is large enough that the stream windows add up to more than the connection window.
 const STALLED_STREAMS: usize = 12;
 /// Size of a test body. It exceeds HTTP/2's initial window, so a transfer needs window updates.
 const BODY_BYTES: usize = 100_000;
@@ -231,8 +231,8 @@ fn route_timeout_does_not_apply_after_upstream_finishes() {
         let proxy = proxy_with_timeouts(backend(100).await.1, timeout, Duration::ZERO).await;
         let slow = Http2Client::connect(&proxy, 1000).await;
         let finished = slow.request("/", 0).await;
-        // This second request starts after the first request. Once the second request has timed out and been reset, the
-        // first request's timeout must have passed too.
+        // Use a second request to wait for the timeout of the first request. The second request starts later, so once
+        // it has timed out and been reset, the first request's timeout must have expired too.
         let stalled = Http2Client::connect(&proxy, 0).await;
         assert!(drain(stalled.request("/endless", 0).await).await.is_err());
         assert_eq!(drain(finished).await.expect("body"), BODY_BYTES);

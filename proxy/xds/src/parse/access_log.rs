@@ -68,7 +68,7 @@ fn comparison_filter(
         Ok(Op::Le) => Ok(to_filter(0..=value)),
         Err(_) => Err(invalid_field(
             "comparison.op",
-            format!("{} is not known", message.op),
+            format!("unknown enum value {}", message.op),
         )),
     }
 }

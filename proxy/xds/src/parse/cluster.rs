@@ -121,7 +121,7 @@ fn kind(message: &proto::Cluster) -> ParseResult<ClusterKind> {
             Ok(DiscoveryType::LogicalDns) => Ok(ClusterKind::LogicalDns),
             Ok(DiscoveryType::Eds) => Ok(ClusterKind::Eds),
             Ok(DiscoveryType::OriginalDst) => Ok(ClusterKind::OriginalDst),
-            Err(_) => Err(invalid_field("type", format!("{kind} is not known"))),
+            Err(_) => Err(invalid_field("type", format!("unknown enum value {kind}"))),
         },
         Some(ClusterDiscoveryType::ClusterType(kind)) => Err(invalid_field(
             "cluster_type",
@@ -160,7 +160,7 @@ fn dns(message: &proto::Cluster) -> ParseResult<DnsOptions> {
             Err(_) => {
                 return Err(invalid_field(
                     "dns_lookup_family",
-                    format!("{} is not known", message.dns_lookup_family),
+                    format!("unknown enum value {}", message.dns_lookup_family),
                 ));
             }
         },
@@ -260,9 +260,7 @@ fn proxy_protocol(
         Ok(Version::V1) => 1,
         Ok(Version::V2) => 2,
         Err(_) => {
-            return Err(reason(format!(
-                "PROXY protocol version {version} is not known"
-            )));
+            return Err(reason(format!("unknown PROXY protocol version {version}")));
         }
     };
     match transport.transport_socket {

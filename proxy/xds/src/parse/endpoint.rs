@@ -193,7 +193,7 @@ fn endpoint(
         Err(_) => {
             return Err(invalid_field(
                 "health_status",
-                format!("{} is not known", message.health_status),
+                format!("unknown enum value {}", message.health_status),
             ));
         }
     };

@@ -47,7 +47,7 @@ impl ParseError {
             kind: None,
             resource: String::new(),
             field: String::new(),
-            reason: format!("resources of type {url:?} are not known"),
+            reason: format!("unknown resource type {url:?}"),
             object: None,
         }
     }
@@ -133,7 +133,8 @@ pub(super) fn unsupported(set: bool, field: &str) -> ParseResult<()> {
     Ok(())
 }
 
-/// Takes pairs of (is set, field name) for unsupported fields, and returns an error for the first field that is set.
+/// Returns an error for the first unsupported field that is set. Each element of `fields` is a flag that tells whether
+/// a field is set, and the name of that field.
 pub(super) fn reject_any_set(fields: &[(bool, &str)]) -> ParseResult<()> {
     fields
         .iter()

@@ -20,8 +20,8 @@ use crate::pb::google::protobuf as google;
 /// Envoy's default `ext_authz` timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_millis(200);
 const STATUS_ON_ERROR: u16 = 403;
-/// The timeout that is used when the configured timeout is zero, which Envoy treats as no timeout. The value is Istio's
-/// default for `ext_authz` providers.
+/// The timeout to use if the configured timeout is zero. In Envoy, zero means no timeout. The value of this constant is
+/// Istio's default timeout for `ext_authz` providers.
 const ZERO_TIMEOUT_FALLBACK: Duration = Duration::from_secs(600);
 
 fn timeout(configured: Option<&google::Duration>, default: Duration) -> ParseResult<Duration> {

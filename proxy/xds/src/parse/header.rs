@@ -53,7 +53,7 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
         (None, Err(_)) => {
             return Err(invalid_field(
                 "append_action",
-                format!("{} is not known", option.append_action),
+                format!("unknown enum value {}", option.append_action),
             ));
         }
     };

@@ -187,7 +187,7 @@ fn headers(
         Err(_) => {
             return Err(invalid_field(
                 "server_header_transformation",
-                format!("{transformation} is not known"),
+                format!("unknown enum value {transformation}"),
             ));
         }
     };
@@ -212,7 +212,7 @@ fn headers(
         Err(_) => {
             return Err(invalid_field(
                 "forward_client_cert_details",
-                format!("{details} is not known"),
+                format!("unknown enum value {details}"),
             ));
         }
     };
@@ -249,7 +249,7 @@ fn headers(
         Err(_) => {
             return Err(invalid_field(
                 "path_with_escaped_slashes_action",
-                format!("{action} is not known"),
+                format!("unknown enum value {action}"),
             ));
         }
     };

@@ -40,7 +40,10 @@ pub(super) fn http_filters(messages: &[proto::HttpFilter]) -> ParseResult<Vec<Ht
     }
     match filters.last() {
         Some(HttpFilter::Router(_)) => Ok(filters),
-        _ => Err(invalid_field("http_filters", "must end with the router")),
+        _ => Err(invalid_field(
+            "http_filters",
+            "must end with the router filter",
+        )),
     }
 }
 

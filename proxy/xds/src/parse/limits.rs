@@ -22,7 +22,7 @@ pub(super) fn thresholds(message: &proto::CircuitBreakers) -> ParseResult<Thresh
             Err(_) => {
                 return Err(invalid_field(
                     "priority",
-                    format!("{} is not known", one.priority),
+                    format!("unknown enum value {}", one.priority),
                 ))
                 .at_element("thresholds", index, "");
             }
@@ -39,7 +39,7 @@ pub(super) fn thresholds(message: &proto::CircuitBreakers) -> ParseResult<Thresh
             && one.max_retries.is_none()
             && one.max_connection_pools.is_none()
             && one.retry_budget.is_none();
-        unsupported(!only_connections, "limits other than max_connections").at_element(
+        unsupported(!only_connections, "a limit other than max_connections").at_element(
             "per_host_thresholds",
             index,
             "",

@@ -216,7 +216,7 @@ fn listener_filter(
     Ok(())
 }
 
-/// Parses a `filter_disabled` predicate that consists of a union of port ranges.
+/// Parses a listener filter's `filter_disabled` predicate, which must be a union of port ranges.
 fn ports(predicate: &proto::ListenerFilterChainMatchPredicate) -> ParseResult<PortRanges> {
     let mut ranges = PortRanges::default();
     add_ports(&mut ranges, predicate)?;
@@ -340,7 +340,7 @@ fn chain_match(message: &proto::FilterChainMatch) -> ParseResult<FilterChainMatc
             Err(_) => {
                 return Err(invalid_field(
                     "source_type",
-                    format!("{} is not known", message.source_type),
+                    format!("unknown enum value {}", message.source_type),
                 ));
             }
         },

@@ -82,7 +82,7 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Pars
         Err(_) => {
             return Err(invalid_field(
                 "lb_policy",
-                format!("{} is not known", message.lb_policy),
+                format!("unknown enum value {}", message.lb_policy),
             ));
         }
     };
@@ -248,8 +248,8 @@ fn common_lb(config: &cluster_proto::CommonLbConfig) -> ParseResult<CommonLb> {
     }
     if let Some(set) = &config.override_host_status {
         use core::HealthStatus;
-        // Only the default health statuses, `UNKNOWN` and `HEALTHY`, are supported. Envoy uses other statuses here only
-        // for stateful sessions.
+        // In `override_host_status`, only the default health statuses, `UNKNOWN` and `HEALTHY`, are supported. Envoy
+        // uses other statuses in this field only for stateful sessions.
         let default_statuses = [HealthStatus::Unknown as i32, HealthStatus::Healthy as i32];
         let has_other_statuses = set
             .statuses
@@ -277,7 +277,7 @@ fn subsets(config: &cluster_proto::LbSubsetConfig) -> ParseResult<SubsetLb> {
         Err(_) => {
             return Err(invalid_field(
                 "fallback_policy",
-                format!("{} is not known", config.fallback_policy),
+                format!("unknown enum value {}", config.fallback_policy),
             ));
         }
     };
@@ -292,7 +292,7 @@ fn subsets(config: &cluster_proto::LbSubsetConfig) -> ParseResult<SubsetLb> {
                 "fallback_policy",
                 "KEYS_SUBSET is not supported by this proxy",
             )),
-            Err(_) => Err(invalid_field("fallback_policy", "is not known")),
+            Err(_) => Err(invalid_field("fallback_policy", "unknown enum value")),
         };
         let fallback = fallback.at_element("subset_selectors", index, "")?;
         unsupported(selector.single_host_per_subset, "single_host_per_subset").at_element(

@@ -161,7 +161,7 @@ fn rate_limited(
                 Err(_) => {
                     return Err(invalid_field(
                         "format",
-                        format!("{} is not known", header.format),
+                        format!("unknown enum value {}", header.format),
                     ));
                 }
             },
@@ -174,7 +174,8 @@ fn rate_limited(
     })
 }
 
-/// Rejects a hedge policy unless it has no effect. Hedging, which sends a request more than once, is not supported.
+/// Rejects a hedge policy unless the policy has no effect. Hedging, which sends several concurrent attempts for one
+/// request, is not supported.
 pub(super) fn reject_hedging(message: Option<&route::HedgePolicy>) -> ParseResult<()> {
     let Some(policy) = message else {
         return Ok(());
@@ -327,7 +328,7 @@ pub(super) fn redirect(message: &route::RedirectAction) -> ParseResult<Redirect>
         Err(_) => {
             return Err(invalid_field(
                 "response_code",
-                format!("{} is not known", message.response_code),
+                format!("unknown enum value {}", message.response_code),
             ));
         }
     };

@@ -45,7 +45,7 @@ fn rules(message: &proto::Rbac) -> ParseResult<AccessRules> {
         Err(_) => {
             return Err(invalid_field(
                 "action",
-                format!("{} is not known", message.action),
+                format!("unknown enum value {}", message.action),
             ));
         }
     };

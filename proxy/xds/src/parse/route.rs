@@ -110,7 +110,7 @@ fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> ParseResult<Vi
         Err(_) => {
             return Err(invalid_field(
                 "require_tls",
-                format!("{} is not known", message.require_tls),
+                format!("unknown enum value {}", message.require_tls),
             ));
         }
     };
@@ -285,7 +285,8 @@ pub(super) fn template(any: Option<&google::Any>) -> ParseResult<PathMatch> {
     Ok(PathMatch::Template(Regex::new(&expression)?))
 }
 
-/// Characters that Envoy allows in a path segment: RFC 3986 `pchar`, plus the percent sign that Envoy's matcher adds.
+/// The characters that Envoy's URI template matcher allows in a path segment: the `pchar` characters of RFC 3986, and
+/// additionally the percent sign.
 const SEGMENT_CHARS: &str = r"[a-zA-Z0-9\-._~%!$&'()+,;:@]";
 
 /// Converts an Envoy URI template to a regular expression. `*` matches one segment, `**` matches any number of trailing
@@ -369,7 +370,10 @@ fn priority(value: i32) -> ParseResult<Priority> {
     match RoutingPriority::try_from(value) {
         Ok(RoutingPriority::Default) => Ok(Priority::Default),
         Ok(RoutingPriority::High) => Ok(Priority::High),
-        Err(_) => Err(invalid_field("priority", format!("{value} is not known"))),
+        Err(_) => Err(invalid_field(
+            "priority",
+            format!("unknown enum value {value}"),
+        )),
     }
 }
 
@@ -428,7 +432,10 @@ fn forward(message: &proto::RouteAction) -> ParseResult<RouteForward> {
             Err(_) => {
                 return Err(invalid_field(
                     "cluster_not_found_response_code",
-                    format!("{} is not known", message.cluster_not_found_response_code),
+                    format!(
+                        "unknown enum value {}",
+                        message.cluster_not_found_response_code
+                    ),
                 ));
             }
         };

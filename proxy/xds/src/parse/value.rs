@@ -99,7 +99,7 @@ pub(super) fn fraction(value: &proto::FractionalPercent) -> ParseResult<Fraction
         Err(_) => {
             return Err(invalid_field(
                 "denominator",
-                format!("{} is not known", value.denominator),
+                format!("unknown enum value {}", value.denominator),
             ));
         }
     };

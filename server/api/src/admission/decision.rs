@@ -53,8 +53,9 @@ impl PluginInput {
     fn of(review: &Review<'_>, mutates: bool) -> PluginInput {
         let mut new = review.object.clone();
         if mutates && review.write.name_generated {
-            // As in Kubernetes, hide a generated name from mutating plugins. The name is replaced if it turns out to be
-            // in use, so the plugins' decisions must not depend on it.
+            // As in Kubernetes, hide a name that was generated from `generateName` from mutating plugins. If the name
+            // turns out to be in use, the server generates another name, so the plugins' decisions must not depend on
+            // the name.
             meta::metadata_mut(&mut new).remove("name");
         }
         PluginInput {
@@ -107,8 +108,8 @@ impl Decision {
         let same_object =
             || Diff::between(self.input.full_object(), current.full_object()).is_empty();
         let same = match &self.verdict {
-            // A rejection is reused only if the whole object is unchanged. Otherwise, the plugin may have rejected the
-            // request because of a field that has changed since.
+            // A rejection is reused only if the whole object is unchanged. If any field has changed, that field may
+            // have been the reason for the rejection.
             Err(_) => same_object(),
             Ok(_) if self.plugin.decision_scope() == DecisionScope::Object => same_object(),
             Ok(mutation) => {

@@ -154,7 +154,7 @@ mod tests {
         changed["a"]["x"] = 2.into();
         assert_eq!(one, Diff::between(&with_other_fields, &changed));
         assert!(one.applies_to(&with_other_fields));
-        // The same new value with a different old value is a different diff.
+        // Two diffs that set a field to the same new value are still different if their old values differ.
         let from_three = Diff::between(&json!({"a": {"x": 3}}), &json!({"a": {"x": 2}}));
         assert_ne!(one, from_three);
         assert!(!from_three.applies_to(&with_other_fields));

@@ -33,8 +33,8 @@ use super::{BuiltinPlugin, dynamic};
 pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     &namespace_lifecycle::NamespaceLifecycle,
     &crd::CrdLifecycle,
-    // In Istio, sidecar injection is a webhook and runs after the built-in plugins. Here it runs early, so that the
-    // later plugins give the proxy container the same defaults as other containers.
+    // In Istio, sidecar injection is a webhook and runs after the built-in plugins. In Trireme, injection runs early,
+    // so that the later plugins give the proxy container the same defaults as other containers.
     &sidecar_injection::SidecarInjection,
     &ambient::Ambient,
     &limit_ranger::Defaults,

@@ -113,7 +113,7 @@ impl Feedback {
         for (name, annotation) in self.audit_annotations {
             audit::add_annotation(target, &name, &annotation);
         }
-        // A plugin that ran twice emits its warnings twice.
+        // Remove duplicates, because a plugin that ran twice has emitted its warnings twice.
         let mut seen = std::collections::BTreeSet::new();
         let mut warnings = self.warnings;
         warnings.retain(|warning| seen.insert(warning.clone()));
@@ -305,7 +305,7 @@ impl<'a> Review<'a> {
         let (kind, new) = (&self.write.kind, &mut self.object);
         // Normalize zero values, except in writes by system components. These components must read back exactly what
         // they wrote. For example, the Deployment controller compares a ReplicaSet's pod template with the Deployment's
-        // pod template.
+        // pod template, and normalizing only one template would make the two differ.
         if !self.write.identity.is_system_component()
             && (self.old.is_some() || self.write.target.subresource_name().is_empty())
         {
@@ -357,7 +357,8 @@ impl<'a> Review<'a> {
                 plugin => self.run_builtin(plugin)?,
             }
         }
-        // As in Kubernetes, rerun the built-in plugins so that they also apply to what an external plugin added.
+        // As in Kubernetes, rerun the built-in plugins, so that they also process the fields that an external plugin
+        // added.
         if rewritten {
             chain
                 .mutating

@@ -125,8 +125,8 @@ pub(crate) async fn add_v3(aggregator: &Aggregation, index: &mut Value) {
     }
 }
 
-/// Returns, for each extension API server, the part of its OpenAPI v2 document that describes the group version of its
-/// APIService.
+/// Returns one partial OpenAPI v2 document for each extension API server. Each partial document describes only the
+/// group version that the server's APIService registers.
 pub(crate) async fn openapi_v2_parts(aggregator: &Aggregation) -> Vec<Value> {
     let remotes = aggregator.remotes();
     let cached = join_all(

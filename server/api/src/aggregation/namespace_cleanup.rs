@@ -14,8 +14,8 @@ use super::{Aggregation, PATH_ESCAPES, Remote, call, fetch};
 const PAGE_SIZE: usize = 100;
 
 /// Deletes the objects that extension API servers store in the namespace. Fails as long as any such objects remain. An
-/// extension API server is skipped if it is unavailable or if its Service is in this namespace, so that it cannot block
-/// finalization.
+/// extension API server is skipped if it is unavailable or if its Service is in the namespace that is being deleted.
+/// Such a server could otherwise block the finalization of the namespace.
 pub(crate) async fn delete(aggregator: &Aggregation, namespace: &str) -> Result<(), Status> {
     let stored = aggregator.store.read_value(&NAMESPACE.key("", namespace))?;
     if stored.is_none_or(|it| meta::deletion_timestamp(&it).is_none()) {

@@ -167,8 +167,8 @@ async fn authenticate_token(
     if let Some(identity) = claims.identity(&authenticator.store) {
         return Ok(Some(identity));
     }
-    // This server may lag behind the server through which the service account or pod was created, so catch up and check
-    // again.
+    // The service account or pod may have been created through another server, and this server's replica may not
+    // contain it yet. Catch up with the cluster and check again.
     authenticator
         .store
         .ensure_fresh(Freshness::Linearizable)

@@ -79,7 +79,7 @@ impl Authorizer {
 
     pub fn decide(&self, identity: &Identity, attributes: &Attributes<'_>) -> Decision {
         if identity.is_master() {
-            return Decision::allow("system:masters may do everything");
+            return Decision::allow("allowed because the user is in group system:masters");
         }
         if let Some(node) = identity.node()
             && node::allows(&self.store, &self.graph, node, attributes)

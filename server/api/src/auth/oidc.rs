@@ -1,7 +1,8 @@
 //! OIDC authentication, configured by an AuthenticationConfiguration.
 //!
-//! A separate task fetches and caches each issuer's JWKS (`jwks`). An unreachable issuer therefore delays only its own
-//! users, and only for tokens with an unknown key ID. `trireme_model::authentication` maps claims to users.
+//! A separate task fetches and caches each issuer's JWKS (`jwks`). An unreachable issuer therefore delays only the
+//! requests whose token comes from that issuer and has a key ID that is not cached. `trireme_model::authentication`
+//! maps claims to users.
 
 mod discovery;
 mod jwks;

@@ -24,8 +24,8 @@ use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 use crate::storage::store::{Store, Stored};
 
-/// Interval between availability checks while all backends are available; `RETRY_INTERVAL` applies otherwise. A check
-/// fetches one small discovery document per backend.
+/// The intervals between availability checks. `CHECK_INTERVAL` applies while all extension API servers are available,
+/// and `RETRY_INTERVAL` applies otherwise. A check fetches one small discovery document from each extension API server.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before each sync after the first. The change that triggers a sync may be this controller's own write, so

@@ -117,8 +117,8 @@ pub(crate) async fn ensure(
             object["spec"]["ports"][0]["targetPort"] = port.into();
         }
         if *kind == *kinds::NAMESPACE && meta::name(&object) == SETTINGS_NAMESPACE {
-            // The annotation is only stored if this call creates the Namespace, so upgraded and restored clusters keep
-            // their host ownership mode.
+            // The annotation is stored only if this call creates the Namespace. In an upgraded or restored cluster, the
+            // Namespace already exists, so the cluster keeps its host ownership mode.
             meta::set_annotation(&mut object, MODE_ANNOTATION, ENFORCE);
         }
         let role = (*kind == *kinds::CLUSTER_ROLE).then(|| object.clone());

@@ -66,8 +66,9 @@ fn system_ca_bundle() -> Result<Vec<u8>, String> {
     })
 }
 
-/// A verifier that also accepts a server certificate listed in the bundle itself. Many webhooks use one self-signed
-/// certificate as both their server certificate and their CA, which rustls rejects by default.
+/// A certificate verifier that also accepts a server certificate that is itself listed in the CA bundle. Many webhooks
+/// use one self-signed certificate as both their server certificate and their CA. By default, rustls rejects such a
+/// certificate.
 #[derive(Debug)]
 struct BundleVerifier {
     certificates: Vec<CertificateDer<'static>>,

@@ -19,8 +19,8 @@ const MINOR: &str = "36";
 const GIT_VERSION: &str = concat!("v1.36.0+trireme-", env!("CARGO_PKG_VERSION"));
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-/// The media type that kubectl sends in `Accept`. Go cannot parse the `@` in a Content-Type, so responses use
-/// `OPENAPI_PROTOBUF`.
+/// The media type that kubectl sends in `Accept` to request the OpenAPI document as protobuf. Go clients cannot parse a
+/// `Content-Type` that contains `@`, so responses use the media type `OPENAPI_PROTOBUF` instead.
 const OPENAPI_PROTOBUF_ACCEPT: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 const OPENAPI_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
@@ -199,7 +199,7 @@ fn paths(kinds: &Kinds, mut paths: Vec<String>) -> Vec<String> {
         ]
         .map(str::to_owned),
     );
-    // A group with several versions was added once per version.
+    // Remove duplicates, because the path of a group with several versions was added once per version.
     paths.sort();
     paths.dedup();
     paths

@@ -143,7 +143,8 @@ fn split(path: &str) -> (&str, &str) {
     (path, "")
 }
 
-/// Redirects to the path with a trailing slash, which relative links in the page need.
+/// Redirects to the same path with a trailing slash. Without the slash, relative links in the proxied page would not
+/// resolve correctly.
 fn redirect(request: &Request<Bytes>) -> Result<Response<Body>, Status> {
     let uri = request.uri();
     let query = uri
@@ -233,7 +234,7 @@ fn upstream_request(
             headers.append(name, value.clone());
         }
     }
-    // Request uncompressed HTML for browsers, so that its links can be rewritten.
+    // If the client is a browser, request an uncompressed response, so that the links in the HTML can be rewritten.
     let accepts_html = headers
         .get(header::ACCEPT)
         .is_some_and(|kinds| kinds.as_bytes().starts_with(b"text/html"));

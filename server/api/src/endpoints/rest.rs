@@ -165,7 +165,7 @@ async fn dispatch(
             .iter()
             .try_for_each(|it| route::check_segment(it))?;
         let info = RequestInfo::parse(&request, &segments);
-        // The seat is held until the response headers arrive.
+        // The API Priority and Fairness seat is held until the response headers arrive.
         let _permit = match info.is_long_running() {
             true => None,
             false => Some(
@@ -325,11 +325,12 @@ impl ResourceRequest<'_> {
             .ok_or_else(Status::method_not_allowed_here)?;
         record.verb = verb;
         let info = RequestInfo::of(verb, &self.target);
-        // A watch holds its seats only during initialization.
+        // A watch holds its API Priority and Fairness seats only during initialization.
         let _permit = record
             .acquire_seats(self.flow_control, &self.caller, &info, self.seats(verb))
             .await?;
-        // Box the futures. Otherwise, the future of every request would be as large as the future of the largest verb.
+        // Box the future of each verb. Otherwise, the future of every request would be as large as the largest of these
+        // futures.
         match verb {
             "watch" => self.watch().boxed(),
             "list" => self.list().boxed(),
@@ -616,9 +617,9 @@ impl ResourceRequest<'_> {
                 // Try JSON first, because JSON with surrogate pair escapes is not valid YAML.
                 let body = self.request.body();
                 let decoded = body::decode_json(body).or_else(|_| body::decode_yaml(body))?;
-                // In Kubernetes, server-side apply always rejects unknown fields, regardless of `fieldValidation`.
-                // Here, unknown fields in built-in kinds only cause a warning, for compatibility with Trireme's first
-                // release.
+                // In Kubernetes, server-side apply always rejects unknown fields, regardless of `fieldValidation`. In
+                // Trireme, unknown fields in built-in kinds only cause a warning, for compatibility with Trireme's
+                // first release.
                 let mut options = options;
                 if target.kind.is_from_crd() && decoded.duplicates.is_empty() {
                     options.validation = FieldValidation::Strict;

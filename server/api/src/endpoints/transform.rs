@@ -156,7 +156,8 @@ mod tests {
         })
     }
 
-    /// Splicing stored bytes must give the same result as decoding and re-encoding each object.
+    /// Building a response by copying the stored bytes must give the same result as decoding and re-encoding each
+    /// object.
     #[test]
     fn spliced_output_matches_decoded_output() {
         let now: Timestamp = "2026-01-02T00:00:00Z".parse().unwrap();

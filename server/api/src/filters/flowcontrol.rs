@@ -125,7 +125,8 @@ impl Permit {
         .await;
     }
 
-    /// Leaves the queue after the wait timed out. The error is the `Retry-After` value in seconds.
+    /// Removes the request from its queue after the queue timeout has expired. The error holds the `Retry-After` value
+    /// in seconds.
     fn time_out(mut self) -> Result<Permit, u32> {
         let Some(ticket) = self.ticket else {
             return Ok(self);

@@ -29,7 +29,7 @@ use node::{NodeSample, NodeUsage, measure};
 const CACHE_TTL: Duration = Duration::from_secs(5);
 /// Timeout for querying one node. A node that times out is omitted from the result. Nodes are queried concurrently.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum age of a previous sample that is used as the baseline for current usage.
+/// Maximum age of a previous sample that can still serve as the baseline for computing the current CPU usage rate.
 const MAX_BASELINE_AGE: Duration = Duration::from_secs(60);
 /// Maximum number of nodes queried concurrently. Each needs a connection.
 const MAX_CONCURRENT_NODES: usize = 64;

@@ -101,8 +101,9 @@ impl<'a> Caller<'a> {
         if decision.is_ok() || self.identity.node().is_none() {
             return decision;
         }
-        // A node's access depends on the pods bound to it, and the node may have learned of a new pod from a more
-        // up-to-date server. Wait for this server to catch up, and check again.
+        // The Node authorizer grants access based on the pods that are bound to the node. The node may have learned of
+        // a new pod from a server that is more up to date than this server. Wait for this server to catch up, and then
+        // authorize the request again.
         self.registry
             .store
             .ensure_fresh(Freshness::Linearizable)

@@ -83,7 +83,7 @@ impl DeleteOptions {
             }
         }
         options.dry_run |= params::dry_run("DeleteOptions", params.all("dryRun"))?;
-        // A negative grace period means the shortest graceful deletion, one second.
+        // A negative grace period is treated as one second, which is the shortest grace period of a graceful deletion.
         options.grace_seconds = options.grace_seconds.map(|it| if it < 0 { 1 } else { it });
         Ok(options)
     }

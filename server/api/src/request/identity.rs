@@ -14,7 +14,7 @@ pub const NODES: &str = "system:nodes";
 const NODE_PREFIX: &str = "system:node:";
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
-/// An authenticated (or anonymous) user. gRPC services find it in the request's extensions.
+/// An authenticated (or anonymous) user. gRPC services read the `Identity` from the request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub user: String,

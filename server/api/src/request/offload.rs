@@ -16,7 +16,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 
 /// A request moves off the async runtime if its body or the stored object has at least this size. Smaller inputs take
 /// only milliseconds to process, regardless of their content. Requests for ordinary pods, leases and nodes are below
-/// this size and avoid the thread switches.
+/// this size, so they avoid the cost of switching threads.
 pub(crate) const MIN_BYTES: usize = 32 * 1024;
 
 /// Maximum number of concurrent polls on the executor, which bounds their CPU and memory use. The limit is two rather

@@ -17,15 +17,16 @@ pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BodyError>;
 
 /// Maximum length of one Warning header. Longer ones are truncated, as in kube-apiserver.
 pub(crate) const MAX_WARNING_BYTES: usize = 256;
-/// Maximum number of warnings per response, which keeps them within common header size limits.
+/// Maximum number of warnings per response. The limit keeps the `Warning` headers within the header size limits that
+/// are commonly enforced.
 pub(crate) const MAX_WARNINGS: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     Json,
     Yaml,
-    /// Used only if the client accepts no other encoding, because this server has no protobuf field numbers for the
-    /// newest API fields and omits those fields.
+    /// Protobuf is used only if the client accepts no other encoding. This server has no protobuf field numbers for the
+    /// newest API fields, so its protobuf responses omit those fields.
     Protobuf,
 }
 
@@ -212,7 +213,8 @@ pub(crate) fn value(encoding: Encoding, code: StatusCode, value: &Value) -> Resp
 pub(crate) fn failure(status: &Status) -> Response<Body> {
     let code = StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut object = status.to_value();
-    // The continue token of an expired list belongs in the Status's list metadata.
+    // The error for an expired list can carry a continue token. Move the token from the Status's `details` to its list
+    // metadata.
     if let Some(token) = object
         .get_mut("details")
         .and_then(Value::as_object_mut)

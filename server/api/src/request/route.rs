@@ -201,7 +201,8 @@ fn resource(kinds: &Kinds, group: &str, version: &str, rest: &[&str]) -> Result<
         rest => (false, rest),
     };
     let (namespace, plural, name, subresource) = match rest {
-        // Namespace subresources take precedence over namespaced resources of the same name.
+        // `status` and `finalize` are treated as subresources of the Namespace, even if a namespaced resource has the
+        // same name.
         ["namespaces", name, part @ ("status" | "finalize")] => ("", "namespaces", *name, *part),
         ["namespaces", namespace, plural] => (*namespace, *plural, "", ""),
         ["namespaces", namespace, plural, name] => (*namespace, *plural, *name, ""),

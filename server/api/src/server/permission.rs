@@ -33,7 +33,7 @@ pub enum Permission<'a> {
     RotateEncryptionKey,
     RotateCa,
     MeshStatus,
-    /// Permission to request an explanation of how the mesh routes the requests of workloads in one namespace.
+    /// Permission to ask how the mesh routes requests that are sent by the workloads in one namespace.
     ExplainRoute {
         namespace: &'a str,
     },

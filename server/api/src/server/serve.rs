@@ -47,8 +47,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The largest window that HTTP/2 allows (RFC 9113 §6.9.1).
 const MAX_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// Maximum number of bytes of an oversized request body that are read and discarded. The body is drained because a
-/// client that is still sending when its stream is reset may see the reset instead of the 413 response. Draining more
+/// Maximum number of bytes of an oversized request body that are read and discarded. The server drains the body because
+/// a client that is still sending when its stream is reset may see the reset instead of the 413 response. Draining more
 /// than five times the body size limit is not worthwhile.
 const MAX_DISCARD_BYTES: usize = 8 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);

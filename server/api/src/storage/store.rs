@@ -105,7 +105,8 @@ impl Stored {
                 out.push(b'{');
                 self.write_versioned(&rest[..end], out);
             }
-            // The object was not written by this crate, for example after a restore, so decode it.
+            // The stored bytes do not have the layout that this crate writes, which can happen after a restore. Decode
+            // the object instead.
             None => match self.value() {
                 Ok(value) => table::write(out, &value["metadata"]),
                 Err(_) => out.extend_from_slice(b"{}"),
@@ -121,7 +122,8 @@ impl Stored {
                 out.extend_from_slice(METADATA_PREFIX);
                 self.write_versioned(rest, out);
             }
-            // The object was not written by this crate, for example after a restore, so decode it.
+            // The stored bytes do not have the layout that this crate writes, which can happen after a restore. Decode
+            // the object instead.
             None => match self.value() {
                 Ok(value) => out.extend_from_slice(value.to_string().as_bytes()),
                 Err(_) => out.extend_from_slice(b"{}"),
@@ -371,7 +373,7 @@ fn propose_error(error: ProposeError) -> Status {
         }
         ProposeError::Unknown(reason) => Status::timeout(
             format!(
-                "whether the write took effect is not known ({reason}); read the object before trying again"
+                "the write may or may not have taken effect ({reason}); read the object before trying again"
             ),
             0,
         ),

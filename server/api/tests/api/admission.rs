@@ -36,7 +36,7 @@ async fn slow_plugin_is_called_once_despite_three_conflicts() {
         .await
         .ok();
     assert_eq!((mutating.call_count(), validating.call_count()), (1, 1));
-    // Two attempts stopped to call a plugin, three hit a conflict, and one committed.
+    // Of the six attempts, two stopped to call a plugin, three hit a conflict, and one committed.
     assert_eq!(mutating.attempts(), 6);
     let data = json!({"key": "2", "other-0": "x", "other-1": "x", "other-2": "x"});
     assert_eq!(changed["data"], data);

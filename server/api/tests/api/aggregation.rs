@@ -131,7 +131,7 @@ fn tunnel(mut request: Request<Incoming>, server: TlsAcceptor) -> MockResponse {
         };
         let service =
             service_fn(|request: Request<Incoming>| ready(Ok::<_, Infallible>(tabs(&request))));
-        // The connection closes when the API server has its response.
+        // The connection closes once the API server has received the response.
         let _ = http1::Builder::new()
             .serve_connection(TokioIo::new(stream), service)
             .await;
@@ -249,8 +249,8 @@ async fn extension_api_server_serves_its_group() {
     install(&cluster, port).await;
     poll_until(&cluster, &path, has_reason("Passed")).await;
 
-    // The extension API server receives the user's identity, and RBAC is checked first. Routing follows the
-    // APIService's condition.
+    // The API server checks RBAC first, and then forwards the user's identity to the extension API server. Whether
+    // requests are routed to the extension API server depends on the APIService's availability condition.
     let list = poll_until(&cluster, TABS, |it| it["items"].is_array()).await;
     let tab = &list["items"][0];
     assert_eq!(tab["metadata"]["name"], "admin");

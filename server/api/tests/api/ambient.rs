@@ -40,7 +40,7 @@ fn pod_with_sidecar_features(name: &str) -> Value {
 }
 
 const SIDECAR_WARNINGS: [&str; 4] = [
-    "there are no waypoints",
+    "waypoint proxies are not used",
     "userVolume]: has no effect without a sidecar",
     "Workload API",
     "port 15006 of container app",

@@ -187,7 +187,7 @@ async fn node_can_access_only_its_own_objects() {
         .as_user(&node, "GET", "/api/v1/pods", Value::Null)
         .await
         .assert_error(403, "Forbidden", "");
-    // Nodes can list pods and namespaces while a NetworkPolicy selects peers by label.
+    // Nodes are allowed to list pods and namespaces as long as a NetworkPolicy exists that selects peers by label.
     let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
     let allow = json!({"metadata": {"name": "allow"},
         "spec": {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]}});

@@ -139,7 +139,7 @@ async fn webhook_rejections_and_warnings_are_returned() {
     rejected.assert_error(400, "", message);
     let created = cluster.call("POST", MAPS, map("good")).await;
     assert_eq!(created.headers["warning"], "299 - \"look out\"");
-    // Webhook configurations are exempt from admission webhooks, so a broken one can be deleted.
+    // Admission webhooks are not called for webhook configurations, so a broken configuration can always be deleted.
     let path = format!("{GROUP}/validatingwebhookconfigurations/test");
     cluster.call("DELETE", &path, Value::Null).await.ok();
     cluster.call("POST", MAPS, map("bad")).await.ok();

@@ -158,8 +158,9 @@ async fn cancelled_request_releases_its_seat() {
     assert_eq!(executing().await, Some(0));
 }
 
-/// Measures the quiet client's delay as the number of requests that the flooding client completes in the meantime,
-/// rather than in seconds, so that the bound holds on any machine.
+/// Tests that a flooding client does not starve a client that sends few requests. The second client's delay is measured
+/// as the number of requests that the flooding client completes in the meantime, rather than in seconds, so that the
+/// bound holds on any machine.
 #[tokio::test]
 async fn flooding_client_does_not_starve_another() {
     const LOOPS: usize = 250;

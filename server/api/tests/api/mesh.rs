@@ -421,7 +421,7 @@ async fn every_cluster_has_its_gateways() {
     assert_eq!(container["args"], json!(["proxy", "router"]));
     assert_eq!(container["image"], "trireme.local/proxy");
     assert!(container.get("restartPolicy").is_none());
-    // Gateway pods are not injected, even if the namespace enables injection.
+    // Gateway pods do not get a sidecar, even if the namespace enables injection.
     let mut created = pod("gateway");
     created["metadata"]["labels"] = template["metadata"]["labels"].clone();
     created["spec"] = template["spec"].clone();

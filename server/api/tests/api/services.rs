@@ -412,7 +412,7 @@ async fn service_cidrs_are_validated_against_server_config() {
         (range(&["10.44.0.0"]), "missing prefix length"),
         (range(&["10.44.0.7/24"]), "10.44.0.0/24"),
         (range(&["10.44.0.0/24", "10.45.0.0/24"]), "each IP family"),
-        (range(&["fd44::/112"]), "no IPv6"),
+        (range(&["fd44::/112"]), "IPv6 is not enabled"),
     ] {
         cluster
             .call("POST", SERVICE_CIDRS, invalid)

@@ -224,7 +224,8 @@ async fn node_cannot_set_restricted_labels() {
         .patch(&path, "merge-patch+json", labelled)
         .await
         .ok();
-    // A node may keep a restricted label that an administrator set, but may not remove it.
+    // When a node updates its Node object, it may keep a restricted label that an administrator set, but may not remove
+    // the label.
     let mut node_object = cluster.get(&path).await.ok();
     node_object["metadata"]["labels"]["disk"] = "nvme".into();
     cluster

@@ -60,7 +60,7 @@ impl Server {
                             Ok::<_, Infallible>(Response::new(body))
                         }
                     });
-                    // The connection closes when the API server has its response.
+                    // The connection closes once the API server has received the response.
                     let _ = hyper::server::conn::http1::Builder::new()
                         .serve_connection(TokioIo::new(stream), service)
                         .await;

@@ -22,8 +22,8 @@ use crate::view::{Object, View, controller_of};
 const NAME: &str = "cronjob-controller";
 /// Job annotation with the scheduled time, in the CronJob's time zone.
 const SCHEDULED_TIMESTAMP_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// If more scheduled times than this limit were missed, the cause is more likely clock skew than cluster downtime, so
-/// the controller emits a warning event.
+/// If a CronJob missed more scheduled times than this limit, the cause is more likely clock skew than cluster downtime,
+/// so the controller emits a warning event.
 const MAX_MISSED_SCHEDULES: u32 = 100;
 
 pub(crate) struct CronJobController;
@@ -294,7 +294,7 @@ fn start_due_job(
     let last = status.and_then(|status| status.last_schedule_time.as_ref());
     let created = cron.metadata.creation_timestamp.as_ref();
     let mut since = last.or(created).map_or(now, |at| at.0);
-    // A Job may exist whose scheduled time is not in the status yet.
+    // The CronJob's status may not yet record the scheduled time of the newest Job, so check the Jobs as well.
     since = since.max(
         jobs.iter()
             .filter_map(|job| scheduled_time(job))

@@ -153,7 +153,8 @@ fn status(definition: &CrdSummary, used_names: &UsedNames, now: Timestamp) -> Op
     Some(json!({"acceptedNames": names, "conditions": conditions}))
 }
 
-/// Copies the requested names that are free into `names`. Returns the last conflict, as Kubernetes does.
+/// Copies into `names` each requested name that no other CRD in the group uses. If several names conflict, returns the
+/// last conflict, as Kubernetes does.
 fn accept_names(
     requested: &Value,
     old: &Value,

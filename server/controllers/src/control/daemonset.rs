@@ -43,7 +43,8 @@ impl Controller for DaemonSetController {
             return after.map(Object::key).into_iter().collect();
         }
         if kind == kinds::NODE {
-            // Ignore heartbeats: placement depends only on labels, taints and `unschedulable`.
+            // Ignore node heartbeats, because pod placement depends only on the node's labels, taints and
+            // `unschedulable` field.
             let relevant = |object: &Object| {
                 let node = object.node()?;
                 let spec = node.spec.as_ref();

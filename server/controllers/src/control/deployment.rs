@@ -414,9 +414,9 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Copies the new ReplicaSet's revision to the Deployment. Returns true if the Deployment has to be updated for
-    /// this. In that case the status update is left to the next reconciliation, because this write changes the
-    /// Deployment's resource version.
+    /// Copies the new ReplicaSet's revision to the Deployment. Returns true if that requires a write to the Deployment.
+    /// The write changes the Deployment's resource version, so the status update is then left to the next
+    /// reconciliation.
     fn update_revision(&mut self, rollout: &Rollout) -> bool {
         let Some(newest) = &rollout.newest else {
             return false;

@@ -325,8 +325,8 @@ fn compute_status(
         .iter()
         .filter(|pod| is_ready(pod) && !is_disrupted(pod));
     let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
-    // If no pods are expected, allow no disruptions: the first pods may appear before the next reconciliation counts
-    // them.
+    // If no pods are expected, allow no disruptions. The first pods may be created before the next reconciliation
+    // counts them, and they must not be evictable in the meantime.
     let allowed = match counts.expected {
         0 => 0,
         _ => healthy.saturating_sub(counts.healthy).max(0),

@@ -189,8 +189,8 @@ fn ports_of(slice: &EndpointSlice) -> Vec<Port> {
     ports
 }
 
-/// Returns the endpoint's pod UID. Identifying endpoints by UID keeps a pod in the same slice when the pod's state
-/// changes.
+/// Returns the endpoint's pod UID. Because endpoints are identified by UID, a pod stays in the same slice when its
+/// state changes.
 fn identity(endpoint: &Endpoint) -> String {
     endpoint
         .target_ref
@@ -258,7 +258,8 @@ fn reconcile_family(
     for (ports, found) in &slices {
         if !desired.contains_key(ports) {
             for slice in found {
-                // Delete after the new slices exist, so that the Service is never without endpoints.
+                // Delete the obsolete slices after the new slices exist, so that the Service is never without
+                // endpoints.
                 let reason = "no backend pod of the Service has these ports";
                 plan.push(delete(slice, reason).in_wave(1));
             }
@@ -356,7 +357,7 @@ fn create(
     };
     Intent::new(
         NAME,
-        format!("Service {base} has endpoints without a slice"),
+        format!("Service {base} has endpoints that are not in any EndpointSlice"),
         Action::Create {
             kind: kinds::ENDPOINT_SLICE.clone(),
             namespace: owner.namespace.clone().unwrap_or_default(),

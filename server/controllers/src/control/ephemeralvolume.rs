@@ -27,7 +27,7 @@ impl Controller for EphemeralVolumeController {
         before: Option<&Object>,
         after: Option<&Object>,
     ) -> Vec<ObjectKey> {
-        // A PVC was deleted. Enqueue its pod, which may still need it.
+        // A PVC was deleted. Enqueue the pod that owned it, because the pod may still need the PVC.
         if kind == kinds::PERSISTENT_VOLUME_CLAIM && after.is_none() {
             let claim = before.map(Object::metadata);
             let owner = claim.and_then(controller_of).filter(|it| it.kind == "Pod");
@@ -87,7 +87,10 @@ impl Controller for EphemeralVolumeController {
             });
             plan.push(Intent::new(
                 NAME,
-                format!("pod {key} has ephemeral volume {:?}", volume.name),
+                format!(
+                    "pod {key} needs a PVC for ephemeral volume {:?}",
+                    volume.name
+                ),
                 Action::Create {
                     kind: kinds::PERSISTENT_VOLUME_CLAIM.clone(),
                     namespace: key.namespace.clone(),

@@ -84,7 +84,11 @@ fn ensure_default<T: Typed + Written>(
             namespace: String::new(),
             object: desired?,
         };
-        return Some(Intent::new(NAME, "the default object is missing", action));
+        return Some(Intent::new(
+            NAME,
+            "a default flow control object is missing",
+            action,
+        ));
     };
     if meta::deletion_timestamp(&stored).is_some() {
         return None;
@@ -100,7 +104,7 @@ fn ensure_default<T: Typed + Written>(
             grace_seconds: None,
             propagation: Propagation::Background,
         };
-        let reason = "the auto-updated object is not a default in this release";
+        let reason = "the auto-updated flow control object is not one of this release's defaults";
         return (annotation == Some("true")).then(|| Intent::new(NAME, reason, action));
     };
     // The `exempt` priority level is mandatory, but the administrator may still configure how many seats it lends to
@@ -134,8 +138,8 @@ fn ensure_default<T: Typed + Written>(
     (updated != stored).then(|| Intent::new(NAME, reason, action))
 }
 
-/// Returns a status update for the FlowSchema's `Dangling` condition, which reports whether its priority level exists.
-/// The message is that of Kubernetes.
+/// Returns a status update for the FlowSchema's `Dangling` condition, which reports whether the FlowSchema's priority
+/// level exists. The condition has the same message as in Kubernetes.
 fn update_dangling_condition(view: &View, schema: &Arc<FlowSchema>) -> Option<Intent> {
     if schema.metadata.deletion_timestamp.is_some() {
         return None;

@@ -146,7 +146,8 @@ fn reconcile_autoscaler(
     let mut history = view.scaling_history(key).cloned().unwrap_or_default();
     let mut recommended = Vec::new();
     if history.has_no_recommendations() {
-        // A newly elected leader has no recommendation history, so seed it with the current replica count.
+        // A newly elected leader has no history of recommended replica counts, so initialize the history with the
+        // current replica count.
         recommended.push(current);
         history = history.with_recommendation(current, view.now());
     }

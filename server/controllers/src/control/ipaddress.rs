@@ -31,7 +31,8 @@ pub(super) fn cluster_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
     all.filter_map(|address| address.parse().ok())
 }
 
-/// Returns true if this controller manages the IPAddress and its parent Service does not have that address.
+/// Returns true if this controller manages the IPAddress object, and the object's parent Service does not have
+/// `address` as a cluster IP.
 fn is_outdated(view: &View, ip_address: &IPAddress, address: IpAddr) -> bool {
     let labels = ip_address.metadata.labels.as_ref();
     let managed_by = labels.and_then(|labels| labels.get(MANAGED_BY_LABEL));
@@ -108,7 +109,7 @@ impl Controller for IpAddressController {
             };
             plan.push(Intent::new(
                 NAME,
-                format!("Service {owner} has this cluster IP"),
+                format!("the cluster IP of Service {owner} has no IPAddress object"),
                 create,
             ));
         }

@@ -190,8 +190,8 @@ fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
         let absent = match controller_of(metadata) {
             Some(owner) if !kinds::JOB.is_named_by(&owner.api_version, &owner.kind) => continue,
             Some(owner) if owner.name != key.name || view.by_uid(&owner.uid).is_some() => continue,
-            // The Job may exist even though the view does not contain it yet, so make the Job's absence a precondition
-            // of the write.
+            // The Job may exist even though the view does not contain it yet. Make the Job's absence a precondition of
+            // the write that removes the finalizer.
             Some(owner) => vec![Absent {
                 kind: kinds::JOB.clone(),
                 namespace: key.namespace.clone(),
@@ -202,7 +202,7 @@ fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
             None if !matching_jobs(view, metadata).is_empty() => continue,
             None => Vec::new(),
         };
-        let intent_reason = "the pod has no Job to count it".to_owned();
+        let intent_reason = "the pod is no longer tracked by any Job".to_owned();
         plan.push(
             without_finalizer(NAME, intent_reason, pod, TRACKING_FINALIZER).provided_absent(absent),
         );

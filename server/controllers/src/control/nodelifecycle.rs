@@ -92,8 +92,8 @@ impl Controller for NodeLifecycleController {
         if kind == kinds::NODE {
             return vec![ObjectKey::cluster(name)];
         }
-        // Ignore the lease renewals of a healthy node. Such a node is already requeued for the time at which its grace
-        // period would expire.
+        // Ignore the lease renewals of a healthy node. A reconciliation of such a node is already scheduled for the
+        // time at which its grace period would expire.
         let lease = kind == kinds::LEASE && after.key().namespace == NODE_LEASE_NAMESPACE;
         let unhealthy = || {
             view.node(&name)
@@ -259,7 +259,7 @@ fn desired_taints(
     let unhealthy = match (unreachable, ready_status(node)) {
         (false, Some("True")) => None,
         (false, Some("False") | None) => Some(NOT_READY),
-        // Heartbeats have resumed, but the node has not reported its status yet.
+        // Heartbeats have resumed, but the node has not reported its status yet, so it still counts as unreachable.
         (false, Some(_)) => Some(UNREACHABLE),
         (true, _) => Some(UNREACHABLE),
     };
@@ -359,7 +359,8 @@ fn patch_taints(
             namespace: String::new(),
             name: node.metadata.name.clone().unwrap_or_default(),
             subresource: Subresource::Main,
-            // A merge patch replaces the whole list, so require the resource version that was read.
+            // A merge patch replaces the whole taint list and would overwrite concurrent changes, so use the resource
+            // version that was read as a precondition.
             patch: json!({
                 "metadata": {
                     "uid": node.metadata.uid,

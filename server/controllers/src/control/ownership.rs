@@ -123,8 +123,8 @@ pub(crate) fn without_finalizer(
     set_finalizers(controller, reason, kind, object, &remaining)
 }
 
-/// Returns an intent that replaces a list in an object's metadata. A merge patch replaces the whole list, so the
-/// resource version is a precondition.
+/// Returns an intent that replaces a list in an object's metadata. A merge patch replaces the whole list and would
+/// overwrite concurrent changes, so the object's resource version is a precondition.
 fn replace(
     controller: &'static str,
     reason: String,

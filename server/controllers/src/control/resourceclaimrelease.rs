@@ -74,8 +74,9 @@ fn is_done_with(pod: &Pod, claim: &ResourceClaim) -> bool {
     if is_finished(pod) || node_of(pod).is_none() {
         return is_finished(pod) || is_terminating(pod);
     }
-    // A claim for extended resources is unused if it was created for a node without device plugins, but the pod was
-    // then bound to a node that provides the resources through device plugins.
+    // The scheduler generates a claim for a pod's extended resources when it selects a node without device plugins.
+    // That claim is unused if the pod was later bound to a different node, which provides the resources through device
+    // plugins.
     let annotations = claim.metadata.annotations.as_ref();
     annotations.is_some_and(|it| it.contains_key(EXTENDED_ANNOTATION))
         && used_by(pod).all(|it| it != ObjectKey::of(&claim.metadata))

@@ -19,8 +19,8 @@ use crate::view::{Object, View};
 const NAME: &str = "service-cidr-controller";
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const READY: &str = "Ready";
-/// Deletion grace period, as in Kubernetes. It lets the view catch up with a Service that was allocated an IP just
-/// before the deletion.
+/// Minimum delay before a terminating ServiceCIDR is removed, as in Kubernetes. The delay gives the view time to show a
+/// Service that was allocated an IP just before the deletion was requested.
 const DELETION_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
 pub(crate) struct ServiceCidrController;

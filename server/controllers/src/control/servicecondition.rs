@@ -18,7 +18,8 @@ pub(super) struct DesiredCondition {
 }
 
 impl DesiredCondition {
-    /// Converts this to a `Condition` for the object with this `metadata`, replacing the `existing` one.
+    /// Converts this desired condition to a `Condition` for the object described by `metadata`. The result replaces the
+    /// `existing` condition.
     pub fn into_condition(
         self,
         view: &View,

@@ -300,8 +300,9 @@ impl<'a> Reconciliation<'a> {
         let is_healthy = |pod: &Arc<Pod>| is_ready(pod) && !is_terminating(pod);
         let first_unhealthy = surplus.iter().find(|pod| !is_healthy(pod));
         for pod in surplus.iter().rev() {
-            // Delete an unhealthy pod only if it has the lowest ordinal among the unhealthy excess pods. Any other
-            // unhealthy pod may be unhealthy only because it depends on a pod with a lower ordinal.
+            // Delete an unhealthy pod only if it has the lowest ordinal among the unhealthy excess pods. An unhealthy
+            // pod with a higher ordinal may be failing only because it depends on an unhealthy pod with a lower
+            // ordinal.
             let is_first = first_unhealthy.is_some_and(|it| Arc::ptr_eq(it, pod));
             let can_delete = !in_order || is_healthy(pod) || is_first;
             if !is_terminating(pod) && can_delete {

@@ -186,7 +186,8 @@ fn allows_multi_attach(volume: &PersistentVolume) -> bool {
     modes.is_some_and(|modes| modes.iter().any(is_many))
 }
 
-/// Creates a VolumeAttachment for every node that needs the volume, as far as its access modes allow.
+/// Creates a VolumeAttachment for every node that needs the volume, unless the volume's access modes forbid attaching
+/// it to another node.
 fn attach(view: &View, disk: &CsiVolume<'_>, users: &PodsByNode<'_>, plan: &mut Plan) {
     let mut attached_nodes: Vec<&str> = view
         .attachments_of(disk.name)

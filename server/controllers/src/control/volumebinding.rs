@@ -1,8 +1,9 @@
 //! PersistentVolume controller: binds PVCs to PVs and provisions volumes.
 //!
 //! The reconciliation key is `<namespace>/<claim>` or a PV name. Each reconciliation performs one step, and all
-//! progress is recorded in the stored objects, so a leader failure between steps loses nothing. A PV is reserved for a
-//! PVC before the PVC references the PV, so only one of two competing PVCs gets the PV.
+//! progress is recorded in the stored objects, so a leader failure between steps loses nothing. Binding first reserves
+//! the PV for the PVC, and only then updates the PVC to reference the PV. If two PVCs compete for a PV, only one
+//! reservation succeeds.
 
 mod claim;
 mod provision;

@@ -61,8 +61,8 @@ pub(super) struct Cluster<'a> {
     pub assigned_volumes: BTreeSet<String>,
     /// The node that this plan has selected for each PVC to be provisioned.
     pub selected_nodes: BTreeMap<ObjectKey, String>,
-    /// The UIDs of pods that the gang being scheduled may preempt even at equal priority, because they belong to a
-    /// younger gang that has fewer than its minimum number of pods placed.
+    /// The UIDs of pods that the current gang may preempt even if they have the same priority as the gang. These pods
+    /// belong to a younger, incomplete gang, that is, a gang with fewer placed pods than its minimum.
     pub yielding_pods: BTreeSet<&'a str>,
     /// PVCs mounted by pods that this plan has placed.
     pub mounted: BTreeSet<ObjectKey>,

@@ -98,8 +98,9 @@ struct PodRequests {
 pub(super) struct Claims {
     /// The pod's extended resources that a DeviceClass can provide.
     classes: extended::Classes,
-    /// The pod's claims and requests, which depend on the device plugins that a node has. The key lists the pod's
-    /// extended resources for which the node has no device plugin, because those resources need a generated claim.
+    /// The pod's claims and requests, with one variant per set of missing device plugins. The key lists the pod's
+    /// extended resources for which a node has no device plugin. Those resources need a generated claim, so the claims
+    /// differ between nodes.
     requests: BTreeMap<Vec<String>, Result<PodRequests, AllocationFailure>>,
     inventory: Rc<Inventory>,
     availability: Rc<Availability>,

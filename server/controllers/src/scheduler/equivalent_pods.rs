@@ -15,8 +15,9 @@ use super::round::are_equivalent;
 use super::{filter, score};
 use crate::digest::mix;
 
-/// The number of consecutive equivalent pods after which all nodes are ranked. Ranking all nodes costs about as much as
-/// placing ten pods by sampling nodes.
+/// Once this many equivalent pods have followed each other in the queue, the scheduler ranks all nodes for the rest of
+/// the run. Ranking all nodes costs about as much as placing ten pods in the normal way, which examines only a sample
+/// of the nodes.
 const RANKING_THRESHOLD: usize = 16;
 
 #[derive(Default)]

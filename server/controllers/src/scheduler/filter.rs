@@ -35,8 +35,8 @@ pub(super) enum Rejection<'a> {
     /// The node has reached a CSI driver's volume limit.
     TooManyVolumes,
     Volumes(Conflicts),
-    /// The node lacks a topology key. This and the next four variants contain the index of the constraint or affinity
-    /// term.
+    /// The node lacks the topology key label of a spread constraint. This variant and the next four variants contain
+    /// the index of the violated constraint or affinity term.
     SpreadLabel(usize),
     Spread(usize),
     PodAffinity(usize),

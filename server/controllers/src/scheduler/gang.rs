@@ -182,7 +182,8 @@ impl<'a> Round<'a> {
         let members = view.pods_in(gang.kind, key);
         let mut members = members.map(|pod| ObjectKey::of(&pod.metadata));
         if members.any(|pod| view.backs_off_until(&pod).is_some()) {
-            // Building the queue has already requested a requeue for when the backoff ends.
+            // A pod of the gang is in backoff. No requeue is needed here, because the code that built the scheduling
+            // queue has already requested a requeue for the end of the backoff.
             return Vec::new();
         }
         let total = placed + gang.waiting.len();

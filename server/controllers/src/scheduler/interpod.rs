@@ -20,8 +20,8 @@ use crate::view::View;
 pub(super) struct Term {
     pub domains: Arc<Domains>,
     counts: Vec<i64>,
-    /// The tally that counts the pods that match the term. `None` if the term belongs to existing pods and selects the
-    /// incoming pod.
+    /// The ID of the tally (the per-node count) of the pods that match the term. `None` if the term belongs to existing
+    /// pods and selects the incoming pod.
     tally: Option<TallyId>,
 }
 
@@ -390,7 +390,7 @@ fn has_affinity_terms(pod: &Pod) -> bool {
 /// Weights by topology key and node index.
 type NodeWeights = BTreeMap<String, BTreeMap<usize, i64>>;
 
-/// The weights of the terms that belong to existing pods and select an incoming pod, summed per node.
+/// The weights of the existing pods' affinity terms that select an incoming pod, summed per node.
 #[derive(Clone, Default)]
 pub(super) struct ExistingTerms {
     anti_affinity: NodeWeights,

@@ -164,7 +164,8 @@ fn select_victims<'a>(
             .filter(|pod| violating.contains(uid(pod)))
             .count(),
         highest,
-        // Offset priorities to be non-negative, so that a victim with a negative priority does not lower the sum.
+        // Shift all priorities by a constant to make them non-negative. Otherwise, adding a victim with a negative
+        // priority would lower the sum.
         victims
             .iter()
             .map(|pod| i64::from(priority(pod)) - i64::from(i32::MIN))

@@ -109,8 +109,8 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Number of distinct unschedulable pods cached per controller. This is enough to cover all pod templates of a rollout,
-/// yet small enough that every incoming pod can be compared with all entries.
+/// Number of distinct unschedulable pods that are cached for each owning workload, such as a ReplicaSet. This is enough
+/// to cover all pod templates of a rollout, yet small enough that every incoming pod can be compared with all entries.
 const MAX_CACHED_FAILURES: usize = 8;
 
 /// A cache of the pods that were unschedulable in this plan, by controller. A pod that is equivalent to a cached pod

@@ -92,7 +92,8 @@ impl HardSpread {
         let (in_domain, global_min) = (self.counts[domain as usize], self.min_domain_count);
         let max = self.max_skew;
         format!(
-            "this {key} has {in_domain} matching pods and the minimum is {global_min}, with maxSkew {max}"
+            "this {key} has {in_domain} matching pods and the global minimum is {global_min}, so adding the pod \
+             would exceed maxSkew {max}"
         )
     }
 }

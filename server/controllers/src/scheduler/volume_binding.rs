@@ -355,8 +355,9 @@ pub(super) fn pre_bind(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Opt
             }
         }
     }
-    // Write sequentially. A scheduler with a stale view then fails at the first PVC that already has a node, and cannot
-    // assign the next PVC to a different node.
+    // Put each write in its own wave, so that the writes run sequentially. A scheduler with a stale view then fails at
+    // the first PVC that is already assigned to a node, and stops before it can assign the next PVC to a different
+    // node.
     for (wave, intent) in (0..).zip(&mut intents) {
         intent.wave = wave;
     }

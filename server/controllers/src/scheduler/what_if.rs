@@ -260,7 +260,7 @@ impl Simulation<'_> {
             let Some(&(kind, _)) = simulated.iter().find(|(_, existing)| *existing == name) else {
                 continue;
             };
-            // The PV controller has keys for both PVCs and PVs.
+            // The PV controller reconciles both PVCs and PVs. A key without a namespace refers to a PV.
             let kind = match key.namespace.is_empty() {
                 true => kinds::PERSISTENT_VOLUME,
                 false => kind,

@@ -156,7 +156,8 @@ typed! {
     Service(Service): SERVICE, in services;
     Endpoints(Endpoints): ENDPOINTS, in endpoints;
     EndpointSlice(EndpointSlice): ENDPOINT_SLICE, in endpoint_slices;
-    /// A ConfigMap named [`ROOT_CA_CONFIG_MAP`]. ConfigMaps without a variant of their own are [`Object::Other`].
+    /// A ConfigMap named [`ROOT_CA_CONFIG_MAP`]. A ConfigMap whose name matches none of the ConfigMap variants is
+    /// stored as [`Object::Other`].
     RootCa(ConfigMap): CONFIG_MAP named ROOT_CA_CONFIG_MAP, in root_cas;
     /// A ConfigMap with the name of the scheduler configuration. The one in `kube-system` defines the scheduler
     /// profiles.
@@ -229,8 +230,8 @@ pub struct EventSummary {
     pub last_seen: Option<Timestamp>,
 }
 
-/// A Secret without its confidential data. The only exception is a bootstrap token that signs `cluster-info`, whose ID
-/// and secret are kept.
+/// A Secret without its confidential data. The only exception is a bootstrap token that signs `cluster-info`: the
+/// summary keeps that token's ID and secret.
 #[derive(Clone, Debug)]
 pub struct SecretSummary {
     pub metadata: ObjectMeta,

@@ -232,7 +232,7 @@ fn search_stops_at_step_limit() {
     fixture.slice("a", &numbered((0..124).map(|it| it / 4)));
     assert_eq!(
         fixture.claim("p", &constrained(32, "distinctAttribute")),
-        "there are too many combinations to try"
+        "the search exceeded the limit on device combinations for one node"
     );
 }
 

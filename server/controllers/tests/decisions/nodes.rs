@@ -103,8 +103,8 @@ fn full_disruption_evicts_nothing() {
             ["node.kubernetes.io/unreachable:NoSchedule"]
         );
     }
-    // Once one node recovers, the control plane is evidently not partitioned, so the pods on the nodes that are still
-    // unreachable are evicted.
+    // The recovery of one node shows that the control plane is not partitioned from the nodes. The pods on the nodes
+    // that are still unreachable are therefore evicted.
     world.alive.insert("n1".to_owned());
     world.advance(SignedDuration::from_secs(15));
     assert_eq!(pods_on(&world, "n2") + pods_on(&world, "n3"), 0);

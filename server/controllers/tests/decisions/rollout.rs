@@ -240,7 +240,8 @@ fn scaling_during_rollout_is_proportional() {
         it["spec"]["replicas"] = json!(20)
     });
     world.settle();
-    // The ReplicaSets are scaled to the maximum total of 23 pods, and keep their previous size ratio of 8 to 5.
+    // The ReplicaSets are scaled to the maximum total of 23 pods (replicas plus surge), and approximately keep their
+    // previous size ratio of 8 to 5.
     assert_eq!(sizes(&world), [9, 14]);
     world.pods_get_ready = true;
     world.settle();

@@ -432,7 +432,8 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
         )
         .unwrap();
     assert!(failure_message(&cluster).contains("1 Insufficient cpu"));
-    // A pod update that predates the binding still shows the pod unbound, but does not undo the assumed binding.
+    // The watch delivers a pod update from before the binding, in which the pod is still unbound. The view must still
+    // treat the pod as bound.
     cluster
         .update(
             kinds::POD,

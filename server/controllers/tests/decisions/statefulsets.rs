@@ -49,7 +49,8 @@ fn ready(world: &World, name: &str) -> bool {
     world.get(kinds::POD, "default", name).is_some_and(is_ready)
 }
 
-/// A pod created while its PVC is terminating would wait for that PVC forever.
+/// Tests that a replacement pod is not created while its PVC is terminating. A pod created at that time would wait for
+/// the PVC forever.
 #[test]
 fn replacement_pod_waits_for_terminating_pvc() {
     let claims = kinds::PERSISTENT_VOLUME_CLAIM;

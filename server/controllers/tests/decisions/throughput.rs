@@ -18,7 +18,8 @@ fn cluster(pods: usize, spec: &Value) -> View {
     let mut view = View::new("2030-01-01T00:00:00Z".parse::<Timestamp>().unwrap());
     for number in 0..NODES {
         let name = format!("node-{number:04}");
-        // Every third node lacks the pods' image.
+        // The pods use the image `web:1`. Every third node lacks that image, because the node's image list starts at
+        // `web:2`.
         let images = (number % 3..IMAGES).map(|image| {
             let names = [
                 format!("registry.example/app@sha256:{image:064}"),

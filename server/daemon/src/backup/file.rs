@@ -128,7 +128,8 @@ impl Backup {
         };
         if format != FORMAT {
             return Err(invalid_data(format!(
-                "the backup is of format {format}, but this release reads format {FORMAT}: use the release that wrote it"
+                "the backup has format version {format}, but this release reads version {FORMAT}: use the release \
+                 that wrote the backup"
             )));
         }
         let file_bytes = file.get_ref().metadata()?.len();

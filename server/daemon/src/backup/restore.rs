@@ -27,7 +27,7 @@ pub struct Restore {
     pub secrets_key: Option<PathBuf>,
 }
 
-/// Creates the data directory of a first server from a backup, atomically.
+/// Atomically creates a data directory from a backup, for the first server of a new cluster.
 pub fn restore(options: &Restore) -> Result<Header> {
     let Restore { file, data, .. } = options;
     let file_name = file.display();

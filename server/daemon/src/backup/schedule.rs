@@ -125,8 +125,8 @@ impl Series {
             std::fs::remove_file(&path).ok();
             return Err(error);
         }
-        // A failure to prune is only logged: the new backup is valid, and retrying the whole backup early would only
-        // fill the disk.
+        // If deleting old backups fails, only log the error. The new backup is valid, and reporting a failure would
+        // cause an early retry that writes another backup and fills the disk.
         if let Err(error) = self.prune(&path) {
             let directory = self.schedule.directory.display();
             tracing::warn!(%error, %directory, "failed to delete old backups");

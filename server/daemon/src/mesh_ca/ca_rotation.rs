@@ -1,9 +1,10 @@
 //! Mesh CA rotation: replaces the generated root certificate on request, or after two thirds of its lifetime.
 //!
 //! Rotation has three steps: trust both roots, sign with the new root, and drop the old root. The delay between steps
-//! equals the lifetime of a workload certificate. A workload whose certificate is still valid has therefore seen the
-//! previous step, even if it is now cut off by a network partition. All state is in the Secret, so a new leader can
-//! continue a rotation.
+//! equals the lifetime of a workload certificate. If a workload's certificate is still valid at one step, the workload
+//! must have obtained it after the previous step. The workload has therefore received the changes of the previous step,
+//! even if it is now cut off by a network partition. All state is in the CA's Secret, so a new leader can continue a
+//! rotation.
 
 use std::time::Duration;
 
@@ -57,7 +58,8 @@ pub(super) fn next_step(
             vec![(CERTIFICATE, certificate), (KEY, key)]
         }
         _ => {
-            // Use a unique name, by which verifiers distinguish the new root from the old one.
+            // Give the new root certificate a unique name, so that verifiers can distinguish it from the old root
+            // certificate.
             let new_ca = CertificateAuthority::generate(&format!("cluster.local {now:.0}"))?;
             let (next, next_key) = (
                 new_ca.certificate_pem().to_owned(),

@@ -50,8 +50,8 @@ pub struct Keyring {
     root_info: Root,
     /// Storage key prefix of Secrets.
     secret_prefix: String,
-    /// Cache of decrypted keys. A key that was deleted from the store may still be needed for events in transit to a
-    /// watcher.
+    /// Cache of decrypted encryption keys. A key stays in the cache after it is deleted from the store, because it may
+    /// still be needed to decrypt events that have not reached a watcher yet.
     cached: RwLock<BTreeMap<u32, Arc<EncryptionKey>>>,
 }
 
@@ -101,8 +101,8 @@ impl Keyring {
         for (stored_key, _) in stored_keys(replica, KEY_RANGE[0], KEY_RANGE[1])? {
             ensure!(
                 keyring.decrypt_key(&stored_key).is_some(),
-                "the store's Secrets are encrypted by another key than the one in this directory's tls/ (named \
-                 {}): restore the files that were there when the server last ran",
+                "the stored Secrets cannot be decrypted with the key (named {}) in this data directory's tls/: \
+                 restore the tls/ files that the server last ran with",
                 keyring.root_info.name
             );
         }
@@ -209,7 +209,8 @@ impl Keyring {
         }
         if self.old_keys(&replica).map_err(unreadable)?.len() >= MAX_OLD_KEYS {
             return Err(Status::failed_precondition(format!(
-                "{MAX_OLD_KEYS} previous keys are still needed for recently overwritten Secrets: try again in a few minutes"
+                "cannot rotate the encryption key: {MAX_OLD_KEYS} previous keys are still needed for recently \
+                 overwritten Secrets; try again in a few minutes"
             )));
         }
         let mut found = stored_keys(&replica, CURRENT_KEY, "").map_err(unreadable)?;

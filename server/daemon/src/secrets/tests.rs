@@ -78,8 +78,9 @@ fn read(replica: &Replica, key: &Bytes) -> (String, Option<u32>) {
     (text, encryption_key_number(&stored.value))
 }
 
-/// Returns true if any file under `folder` contains a chunk of `text`. A search for the whole text could miss it,
-/// because compression replaces any four-byte sequence that occurred earlier in the block with a back-reference.
+/// Returns true if any file under `folder` contains a chunk of `text`. A search for the whole text could fail even
+/// though the text is stored, because compression replaces any four-byte sequence that occurred earlier in the block
+/// with a back-reference.
 fn files_contain(folder: &Path, text: &str) -> bool {
     std::fs::read_dir(folder).unwrap().any(|entry| {
         let path = entry.unwrap().path();
@@ -223,7 +224,12 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
     drop((replica, keyring));
     let again = self::replica(folder.path()).await;
     let error = Keyring::attach(&again, &self::root()).err().unwrap();
-    assert!(error.to_string().contains("by another key"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("cannot be decrypted with the key"),
+        "{error}"
+    );
     Keyring::attach(&again, &root).unwrap();
     let (text, _) = read(&again, &secret("s7"));
     assert!(text.contains("\"value 7\""), "{text}");

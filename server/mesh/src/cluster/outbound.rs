@@ -196,8 +196,8 @@ fn set_upstream_protocol(
     } else if use_client_protocol || port.protocol == Protocol::Auto {
         builder.use_downstream_protocol();
         // Behind a sidecar, the client chooses an HTTP version that the destination service supports. A gateway's
-        // client only chooses a version that the gateway supports: browsers, for example, use HTTP/2 whenever there is
-        // TLS. A gateway therefore preserves HTTP/2 upstream only for gRPC.
+        // client chooses a version that the gateway supports, which the destination may not support: browsers, for
+        // example, use HTTP/2 whenever there is TLS. A gateway therefore preserves HTTP/2 upstream only for gRPC.
         if role == Role::Router && !use_client_protocol {
             metadata::set_true(&mut builder.cluster.metadata, metadata::GRPC_ONLY);
         }

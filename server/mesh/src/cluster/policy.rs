@@ -119,8 +119,8 @@ fn tcp_keepalive(keepalive: &TcpKeepalive) -> core::TcpKeepalive {
     }
 }
 
-/// Configures outlier detection. Unset fields stay unset so that Envoy's defaults apply. Success rate ejection is
-/// disabled.
+/// Configures outlier detection. Unset fields stay unset so that Envoy's defaults apply. Ejection based on a host's
+/// success rate is disabled.
 fn outlier_detection(builder: &mut ClusterBuilder, outlier: &OutlierDetection) {
     let enforced = |count: Option<u32>| count.and_then(|it| uint(if it > 0 { 100 } else { 0 }));
     let mut out = pb::OutlierDetection {

@@ -31,8 +31,8 @@ pub fn apply(
     // A proxyless gRPC client has no certificate.
     let has_identity = view.issues_identities() && scope.key.role != Role::Grpc;
     let mtls_socket = |names: &[String]| {
-        // Prefer the SNI that the DestinationRule specifies, because a destination gateway uses the SNI to select one
-        // of its Gateway servers.
+        // Prefer the SNI that the DestinationRule specifies. If the destination is a gateway, that gateway uses the SNI
+        // to select one of the servers in its Gateway resources.
         let sni = match policy.tls.as_ref().filter(|it| !it.sni.is_empty()) {
             Some(settings) => settings.sni.clone(),
             None => format!("outbound_.{}_._.{}", port.number, service.host),

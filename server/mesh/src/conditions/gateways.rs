@@ -92,8 +92,8 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
         let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
         (created, key.name.clone(), key.namespace.clone())
     });
-    // The ports that Gateways have claimed so far. Each entry holds the workload selector, the port number, the
-    // protocol, the hosts and the claiming Gateway.
+    // The ports that the Gateways processed so far have claimed. Each entry holds the workload selector, the port
+    // number, the protocol, the hosts and the claiming Gateway.
     let mut claims: Vec<(
         &BTreeMap<String, String>,
         u32,
@@ -331,7 +331,7 @@ fn entries(mesh: &Mesh, found: &mut Vec<Finding>) {
                         "IST0177",
                         "ConflictingServiceEntryProtocol",
                         format!(
-                            "Host {host} port {number} has protocol {protocol} here but {other_value} in {}",
+                            "Host {host} port {number} has protocol {protocol} in this ServiceEntry but {other_value} in {}",
                             other.source
                         ),
                     );

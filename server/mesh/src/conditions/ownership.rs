@@ -36,13 +36,14 @@ fn reports(view: &View) -> BTreeMap<Source, Vec<(&'static str, String)>> {
             is_on_gateway,
         } = &violation;
         let effect = match (view.ownership.is_enforced, is_on_gateway) {
-            (true, true) => "The gateway ignores this claim".to_owned(),
+            (true, true) => "The gateway ignores the conflicting configuration".to_owned(),
             (true, false) => format!(
-                "This claim applies only to clients in namespace {}",
+                "The conflicting configuration applies only to clients in namespace {}",
                 offender.key.namespace
             ),
             (false, _) => format!(
-                "This claim is in effect until Namespace kube-system has the annotation {MODE_ANNOTATION}=Enforce"
+                "The conflicting configuration is in effect until Namespace kube-system has the annotation \
+                 {MODE_ANNOTATION}=Enforce"
             ),
         };
         let cause = match objection {
@@ -66,7 +67,9 @@ fn reports(view: &View) -> BTreeMap<Source, Vec<(&'static str, String)>> {
         );
         if let DenialReason::OwnedBy(owner) = objection {
             let (kind, key) = (offender.kind.kind(), &offender.key);
-            let message = format!("{kind} {key} claims {subject} without a grant. {effect}");
+            let message = format!(
+                "{kind} {key} claims {subject}, which this object owns and has not shared with that namespace. {effect}"
+            );
             add(owner, "HostClaimedByOtherNamespace", message);
         }
     }

@@ -110,8 +110,8 @@ fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &m
             None => found.missing("Gateway", &target.name),
             Some(it) if it.service.namespace != key.namespace => {
                 let message = format!(
-                    "Has no effect on Gateway {}, which shares the proxies of {}; use GatewayClass istio to give \
-                     it dedicated proxies",
+                    "This policy has no effect on Gateway {}, which shares the proxies of {}; use GatewayClass \
+                     istio to give the Gateway dedicated proxies",
                     target.name, it.service
                 );
                 found.add(Concern::Limited, "", "SharedGateway", message);

@@ -153,7 +153,7 @@ fn clusters(mesh: &Mesh, object: &DestinationRule, found: &mut Findings<'_>) {
         rejected
             .map(|error| {
                 format!(
-                    "Running proxies keep their previous configuration for {}, and new proxies cannot reach it: {error}",
+                    "Running proxies keep their previous configuration for {}, and new proxies cannot reach that host: {error}",
                     service.host
                 )
             })

@@ -91,7 +91,8 @@ fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
 }
 
 fn delegates(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
-    // Delegates are already inlined in the preprocessed routing, so inspect the original object.
+    // In the preprocessed routing, references to delegate VirtualServices have already been replaced by the delegates'
+    // routes. Look for the references in the original object.
     let Some(object) = mesh.view().virtual_services.get(&routing.key) else {
         return;
     };

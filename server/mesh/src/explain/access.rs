@@ -135,7 +135,7 @@ impl<'a> AccessCheck<'a> {
                 let checked = jwt::authenticate(rules, head, &mut self.metadata, *now_seconds);
                 let objects = self.issuers();
                 let result = checked.as_ref().map_or_else(ToString::to_string, |_| {
-                    "no invalid or missing token".to_owned()
+                    "JWT authentication passed".to_owned()
                 });
                 explanation.add(self.step_subject("tokens"), result, Some(&objects));
                 checked

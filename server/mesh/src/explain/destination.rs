@@ -200,7 +200,7 @@ pub fn cluster(
         explanation.add(
             "  ejection",
             format!(
-                "after {}, for {base}, at most {cap}% of hosts",
+                "a host is ejected after {}, for {base}; at most {cap}% of hosts are ejected",
                 causes.join(" or ")
             ),
             object,

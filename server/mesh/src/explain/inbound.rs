@@ -17,8 +17,9 @@ use crate::mtls::{self, Mode};
 use crate::view::{Pod, selects};
 use crate::workload::Workload;
 
-/// Maximum number of distinct pod groups to check per service. Checking a group requires generating its listeners. A
-/// service rarely has more than three groups.
+/// Maximum number of pod groups to check per service. Pods form a group if they have the same labels and agree on
+/// whether they have a sidecar. Checking a group requires generating its listeners. A service rarely has more than
+/// three groups.
 const MAX_POD_GROUPS: usize = 16;
 
 /// Whether the client originates mTLS. The string in a variant names the object that configures the setting.

@@ -341,8 +341,8 @@ pub fn servers(view: &View, workload: &Workload) -> Vec<Server> {
                     source: Source::of(kinds::KUBERNETES_GATEWAY, &gateway.object.metadata),
                     bind: ANY_ADDRESS.to_owned(),
                     port,
-                    // Include a colon in the gateway name, so that no VirtualService can reference this Gateway API
-                    // listener.
+                    // Include a colon in the gateway name. A VirtualService cannot reference a name with a colon, so it
+                    // cannot attach to this Gateway API listener.
                     gateway: format!("{GROUP}:{key}"),
                     reference: Some(reference("Gateway", &key)),
                     hosts: vec![("*".to_owned(), hostname(listener).to_owned())],

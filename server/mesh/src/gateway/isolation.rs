@@ -1,6 +1,6 @@
-//! Host isolation on gateways: prevents traffic for a host that one namespace owns from reaching another namespace's
-//! wildcard. A host has routes only on the ports that its owner uses. Without isolation, a wildcard virtual host or
-//! filter chain would capture the host's traffic on all other ports.
+//! Host isolation on gateways: prevents traffic for a host that one namespace owns from reaching the routes of a
+//! wildcard host in another namespace. A host has routes only on the ports that the owning namespace uses. Without
+//! isolation, a wildcard virtual host or filter chain would capture the host's traffic on all other ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 

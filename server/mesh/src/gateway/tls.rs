@@ -14,8 +14,8 @@ use tls::tls_parameters::TlsProtocol as Version;
 
 const HTTP_PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 
-/// Returns the SDS name for a certificate Secret in any namespace. An Istio Gateway cannot use such a name, because its
-/// Secrets must be in the same namespace as the gateway pods.
+/// Returns the SDS name for a certificate Secret in any namespace. An Istio Gateway cannot use such a name, because the
+/// Secrets of an Istio Gateway must be in the same namespace as the gateway pods.
 pub fn secret_name(secret: &ObjectKey) -> String {
     format!("kubernetes-gateway://{secret}")
 }

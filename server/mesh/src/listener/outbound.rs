@@ -179,8 +179,8 @@ fn add_service_ports(
             let each = found
                 .iter()
                 .filter(|it| it.address.parse::<IpAddr>().is_ok())
-                // The cluster assigns pod IPs, so they can be trusted. A WorkloadEntry can claim any address, so check
-                // that its namespace may capture traffic to that address.
+                // Pod IPs are assigned by the cluster, so they can be trusted. A WorkloadEntry can claim any address,
+                // so check that the WorkloadEntry's namespace may capture traffic to that address.
                 .filter(|it| {
                     !it.node.is_empty()
                         || ownership::may_capture(

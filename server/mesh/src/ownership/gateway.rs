@@ -112,8 +112,8 @@ impl<'a> Collector<'a> {
                 }
             }
             for host in ingress.tls().flat_map(|it| it.hosts.iter().flatten()) {
-                // A certificate for a wildcard does not reserve its subdomains, because several namespaces often hold
-                // copies of one wildcard certificate, each for its own hosts.
+                // A certificate for a wildcard host does not reserve the wildcard's subdomains. Several namespaces
+                // often hold copies of one wildcard certificate, and each namespace uses its copy for its own hosts.
                 self.claims.push(Claim {
                     reserves_subdomains: false,
                     ..claim(&claimant, host.clone(), claimant.rank(host, None, None))
@@ -281,7 +281,8 @@ impl GatewayOwners {
             )
         });
         let mut displaced = BTreeMap::new();
-        // For each port, the first accepted use by each combination of namespace and kind of traffic.
+        // For each port, the first use of the port that was accepted for each combination of namespace and kind of
+        // traffic.
         let mut accepted: BTreeMap<u32, BTreeMap<(&str, Option<Traffic>), &PortUse>> =
             BTreeMap::new();
         for new in &ports {

@@ -16,8 +16,8 @@ use crate::service::{ANY_ADDRESS, Origin, Service, Visibility};
 use crate::view::{View, address_range};
 use crate::workload::Role;
 
-/// Maximum number of Services on which the violation by a single wildcard host is reported. The limit is needed because
-/// the wildcard `*` covers every Service in the cluster.
+/// When a wildcard host violates the ownership of Services, the violation is reported on at most this many of those
+/// Services. The limit is needed because the wildcard `*` covers every Service in the cluster.
 const MAX_REPORTED_PER_WILDCARD: usize = 16;
 
 #[derive(Debug)]
@@ -238,8 +238,9 @@ pub fn may_route(view: &View, namespace: &str, client: &str, host: &str) -> bool
 }
 
 /// Returns true if the client namespace's own VirtualService for `host` takes precedence over VirtualServices in other
-/// namespaces. This is the case if the client namespace does not own the host. Its VirtualService then affects only
-/// clients in that namespace, so the VirtualService can safely win regardless of its age.
+/// namespaces. This is the case if the client namespace does not own the host. A VirtualService for a host that its
+/// namespace does not own affects only the clients in that namespace, so it can safely take precedence regardless of
+/// its age.
 pub fn prefers_own_route(view: &View, client: &str, host: &str) -> bool {
     view.ownership.is_enforced && check(view, client, host).is_err()
 }

@@ -43,7 +43,8 @@ struct Owner {
     source: Source,
     shared_with: BTreeSet<String>,
     reserves_subdomains: bool,
-    /// True once a route uses the name. Until then, the owner's Gateway admits the first route from any namespace.
+    /// True once a route uses the name. Until then, the owner's Gateway accepts a route from any namespace as the first
+    /// route for the name.
     is_routed: bool,
 }
 

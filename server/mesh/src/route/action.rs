@@ -325,7 +325,7 @@ fn hash_of(destination: &Destination, context: &Context<'_>) -> Option<Consisten
 }
 
 /// Caps the `grpc-timeout` header at the route timeout. Uses the deprecated `max_grpc_timeout` field, because Envoy
-/// does not apply its replacement to retries.
+/// does not apply the field that replaces `max_grpc_timeout` to retries.
 #[allow(deprecated)]
 pub fn bound_grpc_timeout(action: &mut pb::RouteAction) {
     action.max_grpc_timeout = action.timeout;

@@ -53,8 +53,8 @@ impl View {
     /// Returns true if workloads are issued certificates and can authenticate each other.
     pub fn issues_identities(&self) -> bool {
         // If only the plug-in CA exists, treat it as in use even without the in-use annotation. The built-in CA is
-        // deleted only after the plug-in CA is in use, so the annotation can only be missing briefly, after the
-        // `cacerts` Secret has been rewritten.
+        // deleted only after the plug-in CA is in use, so the plug-in CA must have been activated already. The
+        // annotation can only be missing briefly, after the `cacerts` Secret has been rewritten.
         let is_replaced = self.cas.keys().eq([PLUG_IN_CA_SECRET]);
         is_replaced || self.cas.values().any(|it| it.in_use)
     }

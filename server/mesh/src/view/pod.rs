@@ -62,8 +62,9 @@ impl Pod {
                 ports.entry(name.clone()).or_insert(number);
             }
         }
-        // Check the pod condition that the node sets once it redirects the pod's traffic, and not the ambient label. A
-        // labelled pod may not be served by the ambient proxy yet, and clients must not use mTLS until it is.
+        // Check the pod condition rather than the ambient label. The node sets the condition once it redirects the
+        // pod's traffic to the ambient proxy. A pod with the label may not be served by the ambient proxy yet, and
+        // clients must not use mTLS until the proxy serves the pod.
         let is_ambient = ambient::is_redirected(pod);
         // The ambient proxy intercepts every port, so the annotations that include or exclude inbound ports do not
         // apply.

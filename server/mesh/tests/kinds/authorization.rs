@@ -169,7 +169,7 @@ spec: {action: DENY, rules: [{to: [{operation: {methods: [DELETE]}}], when: [{ke
             (&OTHER, "GET /", false),
             (&OTHER, "", false),
             (&WEB, "DELETE /", false),
-            // On TCP, the rule's remaining fields still apply.
+            // On a TCP connection, the rule's HTTP-only fields are ignored, but its other fields still apply.
             (&WEB, "", false),
         ],
     );

@@ -1,9 +1,10 @@
-//! Exclusive lock on a database: only one process may have the database open, and only once.
+//! Exclusive lock on a database: only one process may have the database open, and that process may open it only once at
+//! a time.
 //!
-//! RocksDB has its own lock, but takes it only when it opens the database. The checks that run earlier also need a
-//! lock, because they must not touch files that another process is using. This module takes a POSIX record lock on the
-//! same `LOCK` file that RocksDB uses. Closing any descriptor of that file releases the lock, so this handle is closed
-//! last, and a process never opens a second handle.
+//! RocksDB has its own lock, but takes it only when it opens the database. The checks that run before the database is
+//! opened also need a lock, because they must not touch files that another process is using. This module takes a POSIX
+//! record lock on the same `LOCK` file that RocksDB uses. Closing any descriptor of that file releases the lock. This
+//! module therefore closes its descriptor last, and never opens a second descriptor in the same process.
 
 use std::collections::BTreeSet;
 use std::fs::File;

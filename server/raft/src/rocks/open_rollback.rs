@@ -24,7 +24,8 @@ fn names(directory: &Path) -> io::Result<BTreeSet<std::ffi::OsString>> {
 }
 
 impl OpenRollback {
-    /// Saves the current files of the database, so that it can be restored after being opened and closed.
+    /// Saves the current files of the database, so that the database can be restored to this state after it has been
+    /// opened and closed.
     pub fn prepare(directory: &Path, database: &Path) -> io::Result<OpenRollback> {
         let backup = directory.join(BACKUP_DIRECTORY);
         if backup.exists() {

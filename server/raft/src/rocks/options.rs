@@ -7,8 +7,8 @@ use crate::engine::Column;
 /// Bounds of the write buffer (memtable) size. Smaller buffers would be flushed and compacted constantly under load.
 const MIN_WRITE_BUFFER_BYTES: usize = 3 << 20;
 const MAX_WRITE_BUFFER_BYTES: usize = 5 << 20;
-/// Number of write buffers per column family. When all are full, writes stall and block the calling task, which should
-/// happen only if the disk falls behind for a long time.
+/// Number of write buffers per column family. When all buffers are full, writes stall and block the calling task. Such
+/// a stall should happen only if the disk cannot keep up with the writes for a long time.
 const WRITE_BUFFERS: i32 = 4;
 /// Total size of the write buffers of all column families. Exceeding it triggers a flush.
 const TOTAL_WRITE_BUFFER_BYTES: usize = 16 << 20;
@@ -16,9 +16,11 @@ const TOTAL_WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// file is small but spans the whole key space, so a compaction rewrites the entire next level, up to 64 MiB. A higher
 /// value means fewer compactions, but makes every read check more files.
 const STATE_COMPACTION_TRIGGER: i32 = 8;
-/// The block cache holds only hot blocks. The operating system's page cache holds the rest.
+/// Size of the block cache. It only needs to hold frequently read blocks, because the operating system's page cache
+/// holds the other blocks.
 const BLOCK_CACHE_BYTES: usize = 16 << 20;
-/// Block size of SST files. It is large enough to hold several objects, which are similar and compress well together.
+/// Block size of SST files. A block is large enough to hold several objects. Neighboring objects are similar, so they
+/// compress well together.
 const BLOCK_BYTES: usize = 16 << 10;
 /// Compaction readahead. Without it, a compaction makes one system call per block.
 const COMPACTION_READ_BYTES: usize = 256 << 10;
@@ -57,9 +59,9 @@ pub(super) fn disable_perf_counters() {
 /// Returns a write buffer size that differs between servers.
 ///
 /// A memtable flush slows a member down. All members write the same data, so with equal buffer sizes they would all
-/// flush at the same time, and no quorum would be free of the slowdown. With 64 clients, simultaneous flushes raise the
-/// p99 latency of puts by 50%. Multiplying the server ID by the golden ratio spreads consecutive IDs evenly over the
-/// size range.
+/// flush at the same time, and every possible quorum would be slow. With 64 clients, simultaneous flushes raise the p99
+/// latency of puts by 50%. Multiplying the server ID by the golden ratio spreads consecutive IDs evenly over the size
+/// range.
 pub(super) fn write_buffer_bytes(id: u64) -> usize {
     const GOLDEN_RATIO_OF_2_64: u64 = 0x9E37_79B9_7F4A_7C15;
     let spread = (MAX_WRITE_BUFFER_BYTES - MIN_WRITE_BUFFER_BYTES) as u128;
@@ -88,7 +90,7 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     // RocksDB rewrites each log SST file when the file reaches the last level, and again after a purge.
     if column == Column::State {
         options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
-        // Use Bloom filters, because new keys are the common case and most lookups miss.
+        // Use Bloom filters, because most writes create a new key, so most lookups are for keys that do not exist.
         options.set_memtable_prefix_bloom_ratio(0.05);
         options.set_memtable_whole_key_filtering(true);
         table.set_bloom_filter(10.0, false);

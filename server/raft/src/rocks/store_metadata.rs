@@ -1,13 +1,13 @@
 //! Store metadata: the file `store.json` next to the database, which records the store's owner, its cluster version and
 //! the last clean shutdown.
 //!
-//! The file is read before the database is opened, and a store that does not match is rejected with a specific error.
-//! Trireme's first release does not write the file. A store without it is therefore assumed to have that release's
-//! cluster version, and to belong to the server that opens the store.
+//! The file is read before the database is opened. A store whose metadata does not match the server that opens it is
+//! rejected with a specific error. Trireme's first release does not write the file. A store without the file is
+//! therefore assumed to have the first release's cluster version, and to belong to the server that opens the store.
 //!
-//! A clean shutdown records the sizes of the database files. The sizes reveal if a file is later truncated, for example
-//! by an interrupted copy. RocksDB alone would mistake a truncated WAL for a WAL whose unsynced tail was lost in a
-//! power failure.
+//! A clean shutdown records the sizes of the database files. The sizes reveal whether a file was later truncated, for
+//! example by an interrupted copy. RocksDB alone would mistake a truncated WAL for a WAL whose unsynced tail was lost
+//! in a power failure.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -131,8 +131,8 @@ impl ShutdownState {
 
     fn compare(&self, database: &Path) -> io::Result<()> {
         if current_manifest(database)? != self.manifest {
-            // A different manifest means that the database was opened after the recorded shutdown by Trireme's first
-            // release, which does not update this metadata. The recorded sizes no longer apply.
+            // A different manifest means that Trireme's first release opened the database after the recorded shutdown.
+            // That release does not update this metadata, so the recorded sizes no longer apply.
             return Ok(());
         }
         for (name, expected) in &self.files {

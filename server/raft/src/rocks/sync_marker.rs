@@ -34,8 +34,9 @@ use super::store_metadata::ShutdownState as FileSizes;
 pub(super) const COUNTER_KEY: &[u8] = b"sync_counter";
 
 const NAME: &str = "synced";
-/// File offset of the counter record; the record of file sizes follows at `SIZES_OFFSET`. Each record starts in its own
-/// sector, and is overwritten in place so that updates work on a full disk.
+/// File offset of the record that holds the sync counter. The record that holds the file sizes follows at
+/// `SIZES_OFFSET`. Each record starts in its own sector, and is overwritten in place so that updates work on a full
+/// disk.
 const COUNTER_OFFSET: usize = 0;
 const SIZES_OFFSET: usize = 512;
 /// Maximum delay before the marker is synced. Two additional syncs per second do not affect commit latency.
@@ -155,7 +156,7 @@ impl Flusher {
             stopped.recv_timeout(FLUSH_INTERVAL).ok();
             // Discard any pending wakeup, because this flush also covers the commits that happened during the wait.
             woken.try_recv().ok();
-            // After a failure the marker remains a valid lower bound.
+            // A failed update is not fatal, because the values already in the marker remain valid lower bounds.
             match self.flush() {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     tracing::warn!(%error, "failed to update the sync marker");

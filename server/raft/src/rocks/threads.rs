@@ -30,10 +30,10 @@ struct Queue {
 
 #[derive(Default)]
 struct Pending {
-    /// The queued writes. An unsynced `write` call also writes out the queue, so some callbacks in `done` may belong to
-    /// writes that are no longer in this list.
+    /// The queued writes. A call to `Writer::write`, which does not sync, also drains this list. Some callbacks in
+    /// `done` may therefore belong to writes that are no longer in the list.
     writes: Vec<Write>,
-    /// The error, if an unsynced `write` call failed to write queued writes.
+    /// The error from a `Writer::write` call that drained the queue but failed to write the queued writes.
     failed: Option<io::Error>,
     /// The end key of the latest queued log purge.
     purged: Option<Bytes>,

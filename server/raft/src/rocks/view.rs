@@ -85,7 +85,8 @@ impl View for RocksView<'_> {
     }
 }
 
-/// A view that fails every read. It reports a missing state column to the reader.
+/// A view that fails every read. It is passed to the reader when the state column is missing, so that the reader gets
+/// an error.
 pub(super) struct Unreadable(pub String);
 
 impl View for Unreadable {

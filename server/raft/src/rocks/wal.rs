@@ -52,7 +52,7 @@ fn first_invalid(wal: &[u8]) -> Option<usize> {
     while offset < wal.len() {
         offset = match record_at(wal, offset) {
             Some((_, end)) => end,
-            // The end of a block is padded if no header fits.
+            // If the rest of a block is too short for a record header, those bytes are padding.
             None if next_block(offset) - offset < HEADER_BYTES => next_block(offset),
             None => return Some(offset),
         };
@@ -96,8 +96,9 @@ fn has_unwritten_sector(wal: &[u8], start: usize, end: usize) -> bool {
             || wal[boundary..end].chunks_exact(SECTOR_BYTES).any(is_zero))
 }
 
-/// Returns true if RocksDB would skip the gap at `offset`, and replay later writes without the writes that are missing
-/// in the gap. RocksDB treats a header of zeros as preallocated space and continues with the next block.
+/// Returns true if RocksDB would skip the gap at `offset` and replay the writes after the gap, even though the writes
+/// inside the gap are missing. RocksDB treats a header of zeros as preallocated space and continues with the next
+/// block.
 fn replay_resumes(wal: &[u8], mut offset: usize) -> bool {
     while wal.get(offset..offset + HEADER_BYTES).is_some_and(is_zero) {
         offset = next_block(offset);

@@ -20,8 +20,8 @@ use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn, TxnRe
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The listen address for test servers: any free port on a loopback address other than 127.0.0.1. Outgoing connections
-/// use 127.0.0.1 as their source address, so their ephemeral ports could take the port of a stopped server that
-/// listened on 127.0.0.1.
+/// use 127.0.0.1 as their source address. If a server listened on 127.0.0.1, an outgoing connection could take the
+/// server's port as its ephemeral port while the server is stopped.
 pub const ANY_PORT: &str = "127.0.0.2:0";
 
 pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {

@@ -410,7 +410,7 @@ impl Client {
         nack: impl Fn(Kind) -> Option<&'static str>,
     ) -> Vec<Response> {
         let mut sent = Vec::new();
-        // One response of each type may be in flight before the first is acknowledged.
+        // The server may send one response of each type before the client acknowledges any of them.
         loop {
             let mut round = Vec::new();
             while let Some(response) = self.next(world) {

@@ -80,8 +80,8 @@ impl World {
         Ok(())
     }
 
-    /// Recalculates `status.used` of a quota, because the controller that writes it may not have seen the latest
-    /// objects.
+    /// Recalculates `status.used` of a ResourceQuota, because the controller that writes this field may not have seen
+    /// the latest objects.
     pub(super) fn recount(&self, stored: &mut Value) {
         let current = quota(stored);
         let spec = current.spec.unwrap_or_default();

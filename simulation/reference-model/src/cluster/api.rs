@@ -252,7 +252,8 @@ impl World {
             }
             self.store(id, object);
         } else if grace == Some(0) && at(&object, "/metadata/deletionGracePeriodSeconds") != 0 {
-            // A finalizer prevents the object from being removed, but the deletion ends its grace period anyway.
+            // A finalizer prevents the object from being removed, but this delete request still sets the object's grace
+            // period to zero.
             object["metadata"]["deletionGracePeriodSeconds"] = json!(0);
             self.store(id, object);
         }

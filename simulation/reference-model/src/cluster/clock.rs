@@ -10,7 +10,8 @@ use super::invariants::Violation;
 /// Heartbeat interval while some node is down. The interval is short enough that the other nodes still look healthy
 /// when the node lifecycle controller marks the failed node as unresponsive.
 const DEGRADED_HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(4);
-/// Heartbeat interval while all nodes are up. It is just short enough that no node is considered unresponsive.
+/// Heartbeat interval while all nodes are up. The interval is as long as it can be without any node being considered
+/// unresponsive.
 const HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(9);
 /// Minimum time step, so that time always advances.
 const MIN_TIME_STEP: SignedDuration = SignedDuration::from_millis(1);

@@ -1,5 +1,5 @@
-//! Writes that are in flight when a leader crashes. Such a write can arrive at any later time, under a new leader, so
-//! each write must carry its own preconditions: UID, resource version or name.
+//! Writes that are in flight when a leader crashes. Such a write can arrive at any later time, even after a new leader
+//! has taken over. Each write must therefore carry its own preconditions: UID, resource version or name.
 
 use trireme_controllers::{Action, Intent};
 use trireme_model::meta;
@@ -7,8 +7,8 @@ use trireme_model::meta;
 use super::World;
 
 /// Returns true if the write identifies its target object. A create with `generateName` has no fixed target. If such a
-/// create arrives late, the API cannot tell it from a current request, so the object is created, and its controller
-/// later deletes it as surplus.
+/// create arrives late, the API cannot distinguish it from a request of the current leader. The object is therefore
+/// created, and the object's controller later deletes it as surplus.
 fn has_fixed_target(intent: &Intent) -> bool {
     match &intent.action {
         Action::Create { object, .. } => meta::generate_name(object).is_empty(),

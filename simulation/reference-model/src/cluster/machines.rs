@@ -1,6 +1,6 @@
 //! Model of the containers that actually run on nodes, which can differ from the state in the API. A partitioned node
 //! keeps running its pods and receives no updates. A powered-off node runs nothing, and reports its pods as terminated
-//! when it returns.
+//! when it comes back online.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ impl RunningPod {
 
 #[derive(Clone, Debug, Default)]
 pub struct Machines {
-    /// Tasks by the pods' `app` label.
+    /// The task that each application's pods run, keyed by the pods' `app` label.
     tasks: BTreeMap<String, Task>,
     /// Number of pods that succeeded, by application.
     successes: BTreeMap<String, i64>,

@@ -21,8 +21,8 @@ const WATCHED: &str = "watched";
 const EVENT: &str = "event-";
 /// Timeout for an event to reach all watchers.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of connections that are opened at a time. The watches of a batch start before the next batch is opened,
-/// because the servers close connections that wait too long before sending a request.
+/// Number of connections that are opened at a time. The watches on one batch of connections start before the next batch
+/// is opened, because the servers close a connection if its client waits too long before sending a request.
 const CONNECT_BATCH_SIZE: usize = 50;
 /// Number of file descriptors that this process and the servers need in addition to the watch connections.
 const OTHER_FILES: u64 = 1024;

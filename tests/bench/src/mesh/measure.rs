@@ -107,8 +107,8 @@ pub async fn route_changes(
         polling_cpu: Duration::ZERO,
     };
     let mut spent = CpuTimes::default();
-    // The first change is a warm-up and is not counted. Once the proxies have applied it, the servers and proxies have
-    // also finished all earlier work.
+    // The first route change is a warm-up and is not counted. Once the proxies have applied that change, the servers
+    // and proxies have also finished all earlier work.
     for number in 0..=count {
         if number == 1 {
             spent = CpuTimes::read(plane, sidecars)?;

@@ -190,7 +190,8 @@ impl Objects {
         Ok(())
     }
 
-    /// Creates the Sidecar resource, which limits the workloads' configuration to the Services that they call.
+    /// Creates the Sidecar resource, which limits each workload's configuration to the Services that the workload
+    /// calls.
     pub async fn create_sidecar(&self) -> anyhow::Result<()> {
         let kind = kinds::SIDECAR;
         let deadline = Instant::now() + TIMEOUT;

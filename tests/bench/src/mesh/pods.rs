@@ -94,7 +94,8 @@ impl Pods {
         let name = format!("caller-{}", self.count);
         let path = self.network.setup(&name, address)?;
         Interception::default().apply(&path)?;
-        // Rotate the server list to spread the proxies across servers, as the Service address would.
+        // Rotate the server list, so that the proxies are spread across the servers as they would be if they connected
+        // through a Service's cluster IP.
         let mut servers = self.servers.clone();
         servers.rotate_left(usize::from(self.count) % self.servers.len());
         let mut command = Command::new(&self.program);

@@ -34,9 +34,9 @@ const REFERENCE_WORKLOADS: u32 = 1000;
 /// Certificate lifetime. Renewals start after half of the lifetime, which leaves enough time for 1,000 workloads to
 /// connect one after the other.
 const CERTIFICATE_TTL: Duration = Duration::from_secs(40);
-/// Number of unscoped workloads, which are workloads without a Sidecar resource. The number cannot be much higher,
-/// because each such workload keeps the configuration of all Services in this process's memory. It cannot be much
-/// lower, because the servers' idle CPU usage would then distort the cost per workload.
+/// Number of unscoped workloads, which are workloads without a Sidecar resource. A much higher number would use too
+/// much memory, because each such workload keeps the configuration of all Services in this process. With a much lower
+/// number, the servers' idle CPU usage would distort the cost per workload.
 const UNSCOPED_WORKLOADS: u16 = 250;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

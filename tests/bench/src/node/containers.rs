@@ -140,7 +140,8 @@ impl Fixture {
         config["ociVersion"] = "1.0.2".into();
         config["root"]["path"] = "rootfs".into();
         drop_nulls(&mut config);
-        // The cgroup path also appears in the mounts, so replace it everywhere.
+        // The cgroup path appears in the mounts as well as in `cgroupsPath`, so replace it throughout the
+        // configuration.
         let ours = config["linux"]["cgroupsPath"].as_str();
         let (ours, peer_cgroup) = (
             ours.context("OCI configuration has no cgroupsPath")?,

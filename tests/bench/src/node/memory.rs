@@ -1,7 +1,7 @@
 //! Memory usage of the node agent and shims while many pods run.
 //!
-//! The proportional set size (PSS) is the memory that a process adds to the host. RSS is also reported. Unlike PSS, it
-//! counts shared pages, such as those of the shim binary, in full for every process. The memory limit for the agent
+//! The proportional set size (PSS) is the memory that a process adds to the host. RSS is also reported. Unlike PSS, RSS
+//! counts shared pages, such as the pages of the shim binary, in full for every process. The memory limit for the agent
 //! applies to PSS, and the limit for the shims applies to RSS.
 
 use std::path::Path;
@@ -21,7 +21,7 @@ const SHIM: &str = "trireme-shim";
 /// The agent is idle once it uses less than this fraction of a core over `WINDOW`.
 const IDLE_THRESHOLD: f64 = 0.05;
 const WINDOW: Duration = Duration::from_secs(1);
-/// Time by which the agent has released the memory that it used only to start pods.
+/// Time to wait for the agent to release the memory that it needed only while starting pods.
 const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(60);
 
 pub async fn measure(node: &Node, pods: u32) -> anyhow::Result<Vec<Metric>> {

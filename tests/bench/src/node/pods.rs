@@ -74,7 +74,8 @@ impl Pods {
         change.context("the pod watch closed")
     }
 
-    /// Starts a pod. Returns the times until it was created, scheduled and running.
+    /// Starts a pod. Returns three durations: the time until the pod was created, until it was scheduled, and until it
+    /// was running.
     async fn start(&mut self, name: &str) -> anyhow::Result<[Duration; 3]> {
         let (client, pod) = (self.client.clone(), pod(name));
         let begin = Instant::now();

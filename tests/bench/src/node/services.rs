@@ -129,8 +129,8 @@ fn source_address(node: Ipv4Addr) -> anyhow::Result<Ipv4Addr> {
     }
 }
 
-/// Points the Service at `port`. Returns the write latency and the time until a connection reached that port. A
-/// connection refused in the meantime is an error.
+/// Points the Service at `port`. Returns the write latency and the time until a connection reached that port. Returns
+/// an error if any connection is refused while the change propagates.
 async fn change(client: &Client, service: SocketAddr, port: u16) -> anyhow::Result<[Duration; 2]> {
     let change = json!({"ports": ports(port)});
     let begin = Instant::now();

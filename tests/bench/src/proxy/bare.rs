@@ -1,7 +1,7 @@
-//! Minimal TCP forwarder, which gives the lower bound on forwarding cost for a process under the default container
-//! seccomp profile. It does one read and one write per message, with no routing, limits or statistics. Like the proxy,
-//! it pauses under load to batch events, reads all sockets before writing, and does not use model-based congestion
-//! control (BBR). Any cost above this baseline is the proxy's own overhead.
+//! Minimal TCP forwarder, which gives the lower bound on the forwarding cost of a process that runs under the default
+//! container seccomp profile. The forwarder does one read and one write per message, with no routing, limits or
+//! statistics. Like the Trireme proxy, the forwarder pauses under load to batch events, reads all sockets before
+//! writing, and does not use BBR congestion control. Any cost above this baseline is the proxy's own overhead.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -102,8 +102,8 @@ pub fn upstream(directory: &Path, cores: &str) -> anyhow::Result<Upstream> {
 pub struct Peer {
     pub system: System,
     pub process: Process,
-    /// The server-side and client-side proxies of the mTLS pair. They are separate processes from the proxy whose
-    /// memory is measured.
+    /// The server-side and client-side proxies of the mTLS pair. They run in their own processes, separate from the
+    /// proxy whose memory is measured.
     pair: Vec<Process>,
     ports: Ports,
 }

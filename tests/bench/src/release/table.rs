@@ -47,7 +47,7 @@ impl Row {
         sorted(old.iter().zip(new).map(|(old, new)| new / old))
     }
 
-    /// Returns true if three quarters of the rounds show a regression, which rarely happens by chance.
+    /// Returns true if three quarters of the rounds show a regression. That many rounds rarely agree by chance.
     fn is_regression(&self) -> bool {
         let ratios = self.ratios();
         let quarter = ratios.len() / 4;

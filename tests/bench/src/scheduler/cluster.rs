@@ -137,8 +137,8 @@ impl<'a> Cluster<'a> {
             .await
     }
 
-    /// Waits until all pods in a namespace are bound. Polls the last pod, which is cheap, and then lists unbound pods
-    /// to confirm.
+    /// Waits until all pods in a namespace are bound. Polls only the last pod, because reading one pod is cheap. Once
+    /// that pod is bound, lists the unbound pods to confirm that none remain.
     async fn wait_until_bound(&self, namespace: &str, pods: usize) -> anyhow::Result<()> {
         let mut last = format!("pod-{:05}", pods.saturating_sub(1));
         let waiting = ListOptions {

@@ -100,8 +100,8 @@ impl SimulatedCluster {
             Action::UpdateStatus { kind, object } => {
                 self.view.update(&kind, Change::Upsert(object))?;
             }
-            // The patch adds a disruption condition to a preemption victim. It can be ignored, because the same plan
-            // deletes the victim.
+            // The patch adds a disruption condition to a preemption victim. The patch can be ignored, because the same
+            // plan deletes the victim.
             Action::Patch { namespace, .. } if namespace == BEFORE => {}
             Action::Delete {
                 kind,

@@ -92,7 +92,7 @@ impl Cluster {
                     command
                 }
             };
-            // Write logs next to the data, because etcd is verbose at any log level.
+            // Redirect the logs to a file next to the data, because etcd is verbose at any log level.
             let log = std::fs::File::create(data.join(format!("{}-{n}.log", system.name())))?;
             command
                 .stdin(Stdio::null())

@@ -59,8 +59,8 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         id: options.id,
         storage: Storage::Directory(options.directory),
         dial: Arc::new(TcpDial),
-        // Use etcd's default heartbeat interval and election timeout. Both systems and their clients load the same
-        // host, so Trireme's default timeouts would trigger elections during a measurement.
+        // Use etcd's default heartbeat interval and election timeout. Both systems and their clients share one heavily
+        // loaded host, on which Trireme's shorter default timeouts would trigger elections during a measurement.
         timing: Timing {
             heartbeat_ms: 100,
             election_min_ms: 1000,

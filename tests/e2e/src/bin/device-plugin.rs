@@ -1,9 +1,13 @@
 //! Device plugin for tests. It implements the kubelet device plugin protocol and runs in a pod with the kubelet
 //! directory mounted at the standard path. Each allocated device is `/dev/null` under another name.
 //!
-//! Environment variables: `RESOURCE` is the extended resource name. `DEVICES` is a directory with one file per device,
-//! and each file contains the health of its device. If `ALLOCATION_ERROR` is set, every allocation fails with its value as the
-//! error message.
+//! Environment variables:
+//!
+//! - `RESOURCE` is the extended resource name.
+//!
+//! - `DEVICES` is a directory with one file per device. Each file contains the health of its device.
+//!
+//! - `ALLOCATION_ERROR` is an error message. If this variable is set, every allocation fails with that message.
 
 #![forbid(unsafe_code)]
 

@@ -60,8 +60,8 @@ pub fn readiness_during_expensive_requests(rest: &Rest) -> Result<()> {
     let pod =
         json!({"metadata": {"name": "costly"}, "spec": {"containers": containers}}).to_string();
     let mut attempts = Vec::new();
-    // Try up to three times. Host load can delay a probe occasionally, but a request that blocks the server's async
-    // runtime delays the probe every time.
+    // Try up to three times. Load on the host can delay an occasional probe, whereas a request that blocks the server's
+    // async runtime would delay the probe in all three attempts.
     for _ in 0..3 {
         let (slowest_probe, request) =
             std::thread::scope(|scope| -> Result<(Duration, Duration)> {

@@ -69,7 +69,7 @@ fn join_tokens_are_scoped_and_revocable() -> Result<()> {
     };
     let (joined, output_text) = server()?;
     ensure!(
-        !joined && output_text.contains("is for nodes"),
+        !joined && output_text.contains("is valid only for nodes"),
         "{output_text}"
     );
     let (_, listed) = run(&["token", "list", "--data", data])?;
@@ -82,7 +82,7 @@ fn join_tokens_are_scoped_and_revocable() -> Result<()> {
     ensure!(revoked, "{output_text}");
     let (joined, output_text) = server()?;
     ensure!(
-        !joined && output_text.contains("does not know the token"),
+        !joined && output_text.contains("was revoked or belongs to another cluster"),
         "{output_text}"
     );
     cluster.down()

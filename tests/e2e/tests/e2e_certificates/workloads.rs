@@ -44,7 +44,7 @@ fn xds_stream_renews_certificates_while_token_is_valid() -> Result<()> {
         let serial = identity["chain"][0]["serial_number"].as_str();
         Ok(serial.context("no certificate")?.to_owned())
     };
-    // Returns the time at which the proxy's xDS stream connected, if it has one.
+    // Returns the time at which the proxy's xDS stream connected, or `None` if the proxy has no stream.
     let stream = || -> Result<Option<u64>> {
         let status = mesh("status")?;
         let mut all = status["workloads"]

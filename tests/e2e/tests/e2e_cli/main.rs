@@ -69,7 +69,8 @@ fn check_version_reporting(cluster: &Cluster) -> Result<()> {
     let commit = suffix
         .context("unexpected --version output")?
         .trim_matches([' ', '(', ')']);
-    // The reported commit only has to exist. It is not compared with HEAD, which may have moved since the build.
+    // Check only that the reported commit exists in the repository. Do not compare it with HEAD, which may have moved
+    // since the binary was built.
     let is_known = |name: &str| {
         let mut git = Command::new("git");
         succeeds(git.args(["--git-dir=../../.git", "cat-file", "-e", name])).is_ok()
@@ -112,7 +113,8 @@ fn commands_follow_the_kubeconfig_and_rbac() -> Result<()> {
 #[test]
 fn a_backup_url_is_rejected_before_anything_is_created() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    // Each command line also has an unrelated error, so that it starts nothing even if the URL check is missing.
+    // Each command line also contains an unrelated error, so that the command cannot start a server or cluster even if
+    // the URL validation under test fails to reject it.
     for line in ["server --bootstrap", "up --registries missing"] {
         let mut command = command("", &format!("{line} --data data"))?;
         command.current_dir(directory.path());

@@ -182,8 +182,9 @@ fn succeeded_indexes_rule(context: &CaseContext) -> Result<()> {
     check_succeeds_with_first_index(context, json!({"succeededIndexes": "0"}), 6)
 }
 
-/// Checks that the success policy `rule` makes the Job succeed once index 0 has succeeded. Index 1 keeps failing and so
-/// keeps one of the two parallel slots occupied. No higher index can therefore start before index 0 has succeeded.
+/// Checks that the success policy `rule` makes the Job succeed once index 0 has succeeded. The Job runs two pods in
+/// parallel. Index 0 occupies one slot, and index 1 occupies the other because it keeps failing and being retried. No
+/// higher index can therefore start before index 0 has succeeded.
 fn check_succeeds_with_first_index(
     context: &CaseContext,
     rule: Value,

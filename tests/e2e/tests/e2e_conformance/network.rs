@@ -103,8 +103,8 @@ fn numbered_and_named(context: &CaseContext) -> Result<[ServiceTargets; 2]> {
     ])
 }
 
-/// Checks that `parts` has exactly one entry per target. `part` builds the expected fields from the pod's IP and object
-/// reference.
+/// Checks that the list `parts` has exactly one entry for each target pod. The function `part` builds the expected
+/// fields of an entry from the pod's IP and object reference.
 fn expect_entries(
     parts: &Value,
     targets: &[(Value, u16)],
@@ -199,7 +199,8 @@ fn endpoints_without_pods(context: &CaseContext) -> Result<()> {
     context.core("Endpoints").wait_for_deletion("empty")
 }
 
-/// Tests manually managed Endpoints objects. No Service has the same name, so no traffic is sent to their addresses.
+/// Tests manually managed Endpoints objects. No Service has the same name as these objects, so no traffic is sent to
+/// their addresses.
 fn manual_endpoints(context: &CaseContext) -> Result<()> {
     let (endpoints, selector) = (context.core("Endpoints"), "kept=by-hand");
     let subsets = |address: &str, name: &str, port: u16| json!({"subsets": [{"addresses": [{"ip": address}], "ports": [{"name": name, "port": port}]}]});

@@ -124,7 +124,7 @@ impl<'a> Objects<'a> {
         self.request("PATCH", rest, Some((media_type, patch)))
     }
 
-    /// Patches an object, and checks that the response contains the patch and has a newer revision than `before`.
+    /// Patches an object. Checks that the response contains the patched fields and has a newer revision than `before`.
     pub fn patch_and_verify(
         &self,
         before: &Value,

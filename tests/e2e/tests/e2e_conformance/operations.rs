@@ -39,8 +39,9 @@ pub const CASES: &[Case] = &[
 
 const FLOWCONTROL: &str = "flowcontrol.apiserver.k8s.io/v1";
 
-/// Runs the API operations on three objects. `specs` holds the initial spec, followed by a patch and an update that are
-/// applied to one of the objects. `extra_checks` runs on that object before all three objects are deleted.
+/// Runs the API operations on three objects. `specs` holds the initial spec, a patch and an update. The patch and the
+/// update are applied to one of the three objects. `extra_checks` then runs on the modified object, and finally all
+/// three objects are deleted.
 fn run_operations(
     context: &CaseContext,
     objects: &Objects,

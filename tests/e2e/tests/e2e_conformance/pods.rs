@@ -102,7 +102,8 @@ fn many_generations(context: &CaseContext) -> Result<()> {
 }
 
 fn last_generation(context: &CaseContext) -> Result<()> {
-    // The container ignores SIGTERM, so the terminating pod can still be read.
+    // The container ignores SIGTERM, so the pod stays in the terminating state long enough for the test to read it from
+    // the API.
     let pod = context.pod("counted", json!({"command": ["sleep", "100000"]}));
     context.start(with(pod, json!({"metadata": {"generation": 100}})))?;
     expect_generation(context, 1)?;

@@ -227,7 +227,7 @@ fn various(context: &CaseContext) -> Result<()> {
     resize_through(context, &[&first, &second])
 }
 
-/// Resizes between sizes that map to the same cgroup values. The pod status must still distinguish them.
+/// Resizes a pod between sizes that map to the same cgroup values. The pod status must still report each new size.
 fn equivalents(context: &CaseContext) -> Result<()> {
     let first = [Size((2, 0), (10, 0))];
     resize_through(context, &[&first, &[Size((1, 0), (5, 0))], &first])

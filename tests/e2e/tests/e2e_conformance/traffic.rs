@@ -47,8 +47,8 @@ pub const CASES: &[Case] = &[
     ),
 ];
 
-/// Number of requests in a session affinity check. With three backend pods, this many requests are very unlikely to all
-/// reach the same pod by chance.
+/// Number of requests in a session affinity check. With three backend pods and no affinity, it is very unlikely that
+/// this many requests all reach the same pod by chance.
 const CONSECUTIVE_REQUESTS: usize = 16;
 /// Time after which a datagram counts as lost. If the datagram was only delayed, the check is repeated at the next poll
 /// and can then succeed.
@@ -216,8 +216,8 @@ fn expect_endpoints(context: &CaseContext, service: &str, expected: &[&str]) -> 
     })
 }
 
-/// Adds two pods one at a time and removes them in the same order. Each tuple has the pod name, port name, container
-/// port, Service port and the entry for [`expect_endpoints`].
+/// Adds two pods one at a time and removes them in the same order. Each tuple in `pods` contains the pod name, the port
+/// name, the container port, the Service port, and the expected entry to pass to [`expect_endpoints`].
 fn add_and_remove_pods(
     context: &CaseContext,
     ports: Value,

@@ -125,7 +125,8 @@ spec:
 /// once a minute.
 const SIDECAR_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Returns the source directory. If a file is missing, reports that and returns `None`.
+/// Returns the directory with the upstream manifests and binaries. If a required file is missing, reports the missing
+/// file and returns `None`.
 fn sources() -> Option<PathBuf> {
     let default_folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/csi");
     let folder = std::env::var_os("TRIREME_CSI_SOURCES").map_or(default_folder, PathBuf::from);
@@ -196,7 +197,7 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
             let Some(containers) = containers.and_then(Value::as_array_mut) else {
                 continue;
             };
-            // Drop the sidecar that only monitors the others.
+            // Drop the CSI sidecar container whose only job is to monitor the other containers.
             containers.retain(|it| PROGRAMS.contains(&image_name(it)));
             for container in containers.iter() {
                 let image = container["image"]

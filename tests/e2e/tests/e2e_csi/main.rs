@@ -286,7 +286,7 @@ impl Fixture {
 
     fn check_agent_restart(&self, node: &str) -> Result<()> {
         // Simulate a CSINode entry that still has the node ID from an earlier driver registration. CSINode entries are
-        // immutable, so remove the current entry before adding the outdated entry.
+        // immutable, so the entry cannot be edited: remove the current entry first, and then add the outdated entry.
         let drivers =
             || anyhow::Ok(self.kubectl.json(&["get", "csinode", node])?["spec"]["drivers"].take());
         let output = drivers()?;
@@ -396,7 +396,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// Deletes the pods, the claim and the driver in turn, and checks the cleanup after each.
+    /// Deletes the pods, the claim and the driver in turn, and checks the cleanup after each deletion.
     fn check_teardown(&self, node: &str, volume: &str) -> Result<()> {
         let pods = ["first", "second", "third", "unlucky"];
         self.kubectl.ok(&[&["delete", "pod"][..], &pods].concat())?;

@@ -372,7 +372,7 @@ metadata:
     Ok(())
 }
 
-/// Checks that a restarted server serves custom resources from its first response.
+/// Checks that a restarted server serves custom resources as soon as it starts to answer requests.
 fn check_restart(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     for server in SERVERS {
         kill(Pid::from_raw(cluster.pid_of(server)?), Signal::SIGKILL)?;
@@ -403,7 +403,8 @@ fn check_crd_deletion(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Checks the manual's example that gives a noisy operator its own priority level.
+/// Checks the example in the manual that assigns a dedicated priority level to an operator that sends too many
+/// requests.
 fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
     let manual = include_str!("../../../../docs/security/api-priority-and-fairness.md");
     let manifest = manual.split("<<'END'\n").nth(1);

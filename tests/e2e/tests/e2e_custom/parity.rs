@@ -17,8 +17,9 @@ use super::TIMEOUT;
 
 const UP: [&str; 5] = ["--servers", "1", "--nodes", "0", "--no-sample"];
 
-/// Returns the directory given by the environment variable `variable`, which defaults to the download directory of
-/// `peer`. If any file in `required` is missing there, reports a skip and returns `None`.
+/// Returns the directory that is named by the environment variable `variable`. If the variable is unset, the download
+/// directory of the third-party tool `peer` is used. If any file in `required` is missing from the directory, reports
+/// that the test is skipped and returns `None`.
 fn folder(variable: &str, peer: &str, required: &[&str]) -> Option<PathBuf> {
     let folder = std::env::var_os(variable).map_or_else(|| peers().join(peer), PathBuf::from);
     let found = required.iter().all(|it| folder.join(it).exists());

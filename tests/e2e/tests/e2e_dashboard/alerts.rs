@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::monitoring::file;
 
-/// 30 minutes of healthy metrics from three servers and a proxy, one sample per minute, in promtool notation. `N`
-/// expands to each server.
+/// 30 minutes of healthy metrics from three servers and a proxy, with one sample per minute, in promtool notation. A
+/// series that contains the placeholder `N` is repeated once for each server.
 const HEALTHY: [(&str, &str); 12] = [
     ("trireme_raft_term{instance='N'}", "3x30"),
     ("trireme_raft_has_leader{instance='N'}", "1x30"),

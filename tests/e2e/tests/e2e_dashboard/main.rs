@@ -123,9 +123,9 @@ fn test_dir() -> &'static Path {
     Path::new("tests/e2e_dashboard")
 }
 
-/// Makes the low cluster IDs unavailable in this network namespace by occupying their IP addresses. A cluster takes the
-/// first ID whose addresses are free, and names its cgroups after that ID. Cgroups are shared across the host, so this
-/// cluster's ID must differ from the IDs that other tests' clusters use.
+/// Makes the low cluster IDs unavailable in this network namespace by occupying the IP addresses that belong to those
+/// IDs. A cluster takes the first ID whose addresses are free, and names its cgroups after that ID. Cgroups are shared
+/// across the host, so this cluster's ID must differ from the low IDs that the clusters of other tests use.
 fn reserve_low_cluster_ids() -> Result<()> {
     let script = "seq -f 'address add 10.89.%g.1/32 dev lo' 199 | ip -batch -";
     let status = Command::new("sh").args(["-c", script]).status()?;

@@ -99,8 +99,9 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
         ensure!(output == format!("{cards} /card/hooked 0 44\n"), "{output}");
     }
 
-    // Restart the node agent and the DRA driver. The claim must be unprepared when the last pod that uses it is
-    // deleted. That pod is not removed until the claim has been unprepared successfully.
+    // Restart the node agent and the DRA driver. After the restart, the agent must still unprepare the claim (release
+    // its devices through the driver) when the last pod that uses the claim is deleted. That pod is not removed until
+    // the claim has been unprepared successfully.
     drop(serving);
     let newer = Driver {
         version: "v1",

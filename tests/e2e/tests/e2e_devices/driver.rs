@@ -42,8 +42,8 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Serves the node whose data directory is `data`. Dropping the returned runtime simulates a crash and leaves the
-    /// socket behind.
+    /// Runs the driver for the node whose data directory is `data`. Dropping the returned runtime simulates a driver
+    /// crash, which leaves the driver's socket file behind.
     pub fn serve(&self, data: &Path) -> Result<tokio::runtime::Runtime> {
         let runtime = tokio::runtime::Runtime::new()?;
         let socket = data.join(format!("plugins_registry/{}.sock", self.version));

@@ -37,7 +37,7 @@ fn pods_get_devices_from_plugins_and_dra() -> Result<()> {
         devices.set_health("a", "Healthy")?;
         devices.set_health("b", "Healthy")?;
         kubectl.apply(&plugin("null", &image, &devices.0, ""))?;
-        // Each node has its own kubelet directory, and so its own plugin instance.
+        // Each node has its own kubelet directory, and therefore its own instance of the device plugin.
         for node in [NODE, "node-2"] {
             wait_for_device_counts(&kubectl, node, "2", "2")?;
         }

@@ -1,8 +1,8 @@
 //! Runs the examples of the mesh traffic management pages on one cluster.
 //!
-//! Every `sh` block of a page is executed, in order. If a `text` block follows an `sh` block, it contains the expected
-//! output. The commands are then repeated until they print that output, because proxies receive configuration
-//! asynchronously. In expected output, `~N` stands for a random count near N.
+//! Every `sh` block of a page is executed, in order. If a `text` block follows an `sh` block, the `text` block contains
+//! the expected output. The commands are then repeated until they print that output, because proxies receive
+//! configuration asynchronously. In the expected output, `~N` stands for a count that varies randomly around N.
 
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
@@ -111,7 +111,8 @@ fn read_page(name: &str) -> Result<Document> {
     Document::read(&repository()?.join("docs/mesh").join(name))
 }
 
-/// Runs the setup commands of the overview page, and keeps the variable `CLIENT` that they set.
+/// Runs the setup commands of the overview page. The commands set the shell variable `CLIENT`, whose value is saved for
+/// later scripts.
 fn deploy_demo(shell: &mut Shell) -> Result<()> {
     let blocks = read_page("overview.md")?.blocks;
     let setup = blocks

@@ -11,7 +11,8 @@ const DEFAULT: &str = "trireme-default (enforce)";
 pub fn check_all(fixture: &Fixture) -> Result<()> {
     default_profile(fixture)?;
     localhost_profile(fixture)?;
-    // Unload the default profile, which can also happen when the host's AppArmor profiles are reloaded.
+    // Unload the default profile from the kernel. On a real host, reloading all AppArmor profiles can have the same
+    // effect.
     fixture.delete(&["--all"])?;
     fixture
         .machine

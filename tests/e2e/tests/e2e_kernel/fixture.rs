@@ -22,7 +22,8 @@ pub struct Fixture {
     image: String,
     _server: Process,
     _registry: Registry,
-    // Declared last, so that it outlives the fields that store files in it.
+    // This field is declared last, so that the directory is removed only after the fields that store files in it are
+    // dropped.
     _scratch: TempDir,
 }
 

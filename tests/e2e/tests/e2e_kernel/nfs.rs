@@ -75,7 +75,7 @@ fn shared(fixture: &Fixture) -> Result<()> {
 fn wait_for_mount_failure(fixture: &Fixture, pod: &str, expected: &str) -> Result<()> {
     let selector = format!("--field-selector=reason=FailedMount,involvedObject.name={pod}");
     let (events, _) = eventually(&format!("{pod} reports why it is waiting"), TIMEOUT, || {
-        // The watch runs until its request timeout, and uses no CPU meanwhile.
+        // `kubectl get --watch` runs until its request timeout expires. Unlike polling, it uses no CPU while it waits.
         let watch = [
             "get",
             "events",

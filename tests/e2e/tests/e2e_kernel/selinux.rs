@@ -75,8 +75,8 @@ fn set_word(fixture: &Fixture, word: &str) -> Result<()> {
     fixture.apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": {"word": word}}))
 }
 
-/// Checks that each pod without SELinux options gets its own SELinux level. Returns the level of the first pod. Other
-/// pods mount that pod's `/disk` volume at `/theirs`.
+/// Checks that each pod without SELinux options gets its own SELinux level. The first pod owns a `/disk` volume, and
+/// the other pods mount that volume at `/theirs`. Returns the level of the first pod.
 fn distinct_levels(fixture: &Fixture) -> Result<String> {
     set_word(fixture, "first")?;
     fixture.machine.run("mkdir /host; echo host > /host/file")?;

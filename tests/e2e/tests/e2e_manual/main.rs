@@ -36,8 +36,9 @@ impl ManualRunner {
         for machine in &block.machines {
             let address = self.rack.address(machine)?;
             let mut script = block.script.replace("TOKEN", &self.token);
-            // Replace the first machine's address only in the `--address` flag. Elsewhere in the command it must stay,
-            // because the other machines join the cluster at the first server's address.
+            // Replace the first machine's address only in the `--address` flag. Other occurrences of that address in
+            // the command must stay unchanged, because the other machines join the cluster at the first server's
+            // address.
             if address != first {
                 script = script.replace(
                     &format!("--address {first}"),

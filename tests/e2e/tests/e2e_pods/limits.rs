@@ -56,7 +56,8 @@ spec:
   containers: [{name: c, image: IMAGE, command: [sleep, '1000'], ports: [{containerPort: 81, hostPort: 8099}]}]
 ";
 
-/// Creates the pods early, because the node takes up to ten seconds to measure their disk usage.
+/// Creates the pods for the limit checks. Call this function early, because the node takes up to ten seconds to measure
+/// the pods' disk usage.
 pub fn create_pods(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&PODS.replace("IMAGE", image))?;
     Ok(())

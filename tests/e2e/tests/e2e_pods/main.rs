@@ -120,7 +120,8 @@ fn status_column(kubectl: &Kubectl, pod: &str) -> Result<String> {
 }
 
 fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()> {
-    // Pull through a mirror, under a registry name that does not resolve.
+    // Pull the image through a registry mirror. The registry name in the image reference does not resolve, so the pull
+    // can succeed only through the mirror.
     let (_, path) = image
         .split_once('/')
         .context("image reference has no registry host")?;
@@ -669,8 +670,8 @@ fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let mut stdout = follow.stdout.take().context("kubectl has no stdout pipe")?;
-    // Wait for the first byte of the log. It shows that the container has installed its SIGTERM trap, and that `kubectl
-    // logs` is following the log.
+    // Wait for the first byte of the log. Its arrival shows that the container has installed its SIGTERM trap, and that
+    // `kubectl logs` is following the log.
     std::io::Read::read_exact(&mut stdout, &mut [0])?;
     kubectl.ok(&["delete", "pod", "polite"])?;
     let text = std::io::read_to_string(stdout)?;

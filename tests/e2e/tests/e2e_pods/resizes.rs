@@ -136,7 +136,7 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     ensure!(edited.status.success(), "{text}");
     wait_until_applied(kubectl, "400m", "40000")?;
     let old = cluster.kubectl(e2e::kubectl::VERSIONS[0])?;
-    // Retry if another write lands between the read and the replace.
+    // Retry on a conflict, which occurs if another client updates the pod between the read and the `kubectl replace`.
     eventually("the update succeeds", TIMEOUT, || {
         let mut pod = old.json(&["get", "pod", "grows"])?;
         pod["spec"]["containers"][0]["resources"]["limits"]["cpu"] = "500m".into();
@@ -241,7 +241,8 @@ fn insufficient_capacity(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Checks that allocated resources survive an agent restart and apply to the container's next instance.
+/// Checks that a container's allocated resources survive a restart of the node agent, and still apply after the
+/// container itself restarts.
 pub fn after_a_restart(cluster: &mut Cluster, kubectl: &Kubectl, arguments: &[&str]) -> Result<()> {
     patch(
         kubectl,

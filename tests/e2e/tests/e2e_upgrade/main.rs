@@ -61,9 +61,9 @@ fn recorded_backup_restores_completely() -> Result<()> {
     isolation::in_private_network(|| recorded::restore(&backup, stored, scratch.path()))
 }
 
-/// Servers of the released version and the current version form one cluster. They are upgraded one at a time in every
-/// order, and rolled back, while clients write and watch. A node agent of either version works with servers of the
-/// other version, and its pods are never restarted.
+/// Servers of the released version and the current version form one cluster. The servers are upgraded one at a time in
+/// every possible order, and rolled back, while clients write and watch. A node agent of either version works with
+/// servers of the other version, and the node's pods are never restarted.
 #[test]
 fn rolling_upgrade_and_rollback_in_every_order() -> Result<()> {
     let check_name =
@@ -85,8 +85,8 @@ fn rolling_upgrade_and_rollback_from_latest_release() -> Result<()> {
     MixedCluster::run(LATEST, check_name, &size, rolling::in_every_order)
 }
 
-/// A server that needs log entries that have already been compacted receives a snapshot from a server of the other
-/// version.
+/// If a server needs log entries that have already been compacted, it receives a snapshot instead. The snapshot can be
+/// installed even though the sender runs the other version.
 #[test]
 #[ignore = "writes half a gigabyte; scripts/test.sh long runs it"]
 fn snapshots_install_across_versions() -> Result<()> {

@@ -13,7 +13,7 @@ use trireme_check::{durability, watch};
 
 use crate::{MixedCluster, TIMEOUT};
 
-/// All replacement orders of the leader (0) and the two followers.
+/// All orders in which the three servers can be replaced. 0 is the leader, and 1 and 2 are the followers.
 const ORDERS: [[usize; 3]; 6] = [
     [0, 1, 2],
     [1, 0, 2],
@@ -32,8 +32,8 @@ const MAX_MEDIAN_STALL: Duration = Duration::from_secs(1);
 /// Limit for the longest write stall: a few elections on a loaded host.
 const MAX_STALL: Duration = Duration::from_secs(5);
 /// Additional write stall that is allowed when a server of the released version is stopped. On SIGTERM, such a server
-/// immediately stops receiving messages from its peers. Its in-flight writes then cannot complete, and wait until its
-/// whole drain period is over.
+/// immediately stops receiving messages from its peers. The server's in-flight writes then cannot complete, so their
+/// clients wait until the server's whole drain period is over.
 const RELEASED_DRAIN: Duration = Duration::from_secs(3);
 
 /// One server replacement: how the process was stopped, and the effect on clients.
@@ -154,8 +154,8 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// Wipes a server and rejoins it with the binary `program`, while all other servers run the binary `others`. Then
-    /// restarts the rejoined server with `others` too.
+    /// Wipes a server's data and rejoins the server to the cluster with the binary `program`, while all other servers
+    /// run the binary `others`. Then restarts the rejoined server with the binary `others` too.
     fn rejoin_wiped_server(&self, description: &str, program: &Path, others: &Path) -> Result<()> {
         let begin = Instant::now();
         // Pick a server that is neither the leader nor the bootstrap server.

@@ -1,5 +1,5 @@
-//! Snapshot installation across versions. A server is stopped, and its peers compact the log entries that it misses.
-//! The server then restarts with the binary of the other version.
+//! Snapshot installation across versions. A server is stopped, and its peers compact the log entries that are written
+//! while it is down. The server then restarts with the binary of the other version, and must catch up from a snapshot.
 
 use std::path::Path;
 use std::time::Instant;

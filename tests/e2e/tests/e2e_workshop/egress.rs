@@ -44,7 +44,7 @@ pub fn service_entry(workshop: &Workshop, external_host: &ExternalHost) -> Resul
     Ok(())
 }
 
-/// Checks that a Sidecar resource removes another namespace's Services from scope.
+/// Checks that a Sidecar resource removes another namespace's Services from a proxy's configuration.
 pub fn sidecar(workshop: &Workshop) -> Result<()> {
     workshop.apply("prod-apis")?;
     workshop.wait_for_rollout("prod-apis", "prices")?;

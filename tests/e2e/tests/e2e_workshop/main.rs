@@ -1,7 +1,7 @@
 //! The Istio workshop's exercises on traffic management, resiliency and security, run with kubectl on a `trireme up`
-//! cluster. The exercises use two services that run the built-in image. The second service has three versions. The
-//! manifests are in `tests/manifests/`. Set `WORKSHOP_PARTS`, for example to `gateway,split`, to run only the listed
-//! parts.
+//! cluster. The exercises use two services, service-a and service-b, which run the built-in image. service-b has three
+//! versions. The manifests are in `tests/manifests/`. Set `WORKSHOP_PARTS`, for example to `gateway,split`, to run only
+//! the listed parts.
 
 mod egress;
 mod issuer;

@@ -33,8 +33,8 @@ pub fn timeout(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a request is retried three times if it gets a 503 response, and also if its attempts exceed the
-/// three-second per-try timeout.
+/// Checks that a request is retried three times in two cases: when each attempt gets a 503 response, and when each
+/// attempt exceeds the three-second per-try timeout.
 pub fn retries(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("retries")?;
@@ -87,7 +87,7 @@ pub fn delay(workshop: &Workshop) -> Result<()> {
     let results = workshop.concurrently(10, 5, delayed)?;
     let count = results.iter().filter(|delayed| **delayed).count();
     println!("workshop: delay: {count} of {}", results.len());
-    // Allow five standard deviations (3.5 each) around the expected 25.
+    // The expected count is 25, with a standard deviation of 3.5. Allow five standard deviations in each direction.
     ensure!(
         (8..=42).contains(&count),
         "{count} of {} requests were delayed",
@@ -110,7 +110,7 @@ pub fn abort(workshop: &Workshop) -> Result<()> {
     let count = results.iter().filter(|status| **status == 404).count();
     println!("workshop: abort: {count} of {}", results.len());
     ensure!(results.iter().all(|status| matches!(status, 200 | 404)));
-    // Allow five standard deviations (7.1 each) around the expected 100.
+    // The expected count is 100, with a standard deviation of 7.1. Allow five standard deviations in each direction.
     ensure!(
         (64..=136).contains(&count),
         "{count} of {} requests were aborted",
@@ -120,8 +120,8 @@ pub fn abort(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Checks the circuit breaker and outlier detection. With one connection and one pending request allowed, a third
-/// request is rejected immediately. One error ejects the only host.
+/// Checks the circuit breaker and outlier detection. The circuit breaker allows one connection and one pending request,
+/// so a third concurrent request is rejected immediately. Outlier detection ejects the only host after a single error.
 pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.scale("deployment-v2", 0)?;

@@ -110,7 +110,8 @@ pub fn exercise(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
     expect_response(workshop, "/", &[], 200, "hello from")
 }
 
-/// The exercise's last step: checks from a shell in the sidecar that its certificate names the pod's service account.
+/// Runs the last step of the workshop's exercise. Opens a shell in the sidecar, and checks that the sidecar's
+/// certificate names the pod's service account.
 pub fn certificates(workshop: &Workshop) -> Result<()> {
     let kubectl = |line: &str| workshop.kubectl.ok(&line.split(' ').collect::<Vec<_>>());
     kubectl("create serviceaccount custom")?;

@@ -28,9 +28,9 @@ pub fn split(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     for (name, first, requests) in [("split-98-2", 0.98, 1000), ("split-30-70", 0.30, 500)] {
         workshop.apply(name)?;
-        // Treat the split as applied once a batch of responses roughly matches it. The earlier configurations are easy
-        // to tell apart from the new split: either v3 still serves a third of the requests, or the shares are those of
-        // the previous split, which are very different.
+        // Treat the new split as applied once a batch of responses roughly matches its shares. A rough match is enough,
+        // because the earlier configurations give very different results. Without a split, v3 serves a third of the
+        // requests. With the previous split, the shares are far from the new shares.
         eventually(&format!("{name} is applied"), TIMEOUT, || {
             let counts = workshop.versions(40)?;
             let count_of = |version: &str| counts.get(version).copied().unwrap_or(0);

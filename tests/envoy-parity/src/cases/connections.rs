@@ -26,9 +26,9 @@ const GROUP: &str = "connections";
 /// Timeout of every wait, long enough for a loaded machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// An HTTP/2 stream age that is high enough that cancelling the stream does not count as a rapid reset. The threshold
-/// is one second in Trireme. In Envoy it is effectively two seconds, because Envoy rounds the age down to whole
-/// seconds.
+/// How long an HTTP/2 stream must have been open so that cancelling it does not count as a rapid reset. The threshold
+/// is one second in Trireme. In Envoy the threshold is effectively two seconds, because Envoy rounds the stream's age
+/// down to whole seconds.
 const OLD_STREAM_AGE: Duration = Duration::from_millis(2_200);
 /// A `max_connection_duration` that expires during the test.
 const SHORT_DURATION: Duration = Duration::from_millis(300);
@@ -233,8 +233,8 @@ fn client_secret(name: &str) -> Result<(Value, String)> {
     Ok((secret, STANDARD.encode(certificate.der())))
 }
 
-/// Checks that a connection pool that is never idle presents a rotated client certificate on new connections, and keeps
-/// its existing connections open.
+/// Checks client certificate rotation in a connection pool that is never idle. The pool must present the new
+/// certificate on new connections, and must keep its existing connections open.
 fn certificate_rotation() -> Case {
     let configuration = |scope: &CaseScope| {
         let source = json!({ "ads": {}, "resource_api_version": "V3" });
@@ -378,7 +378,8 @@ fn tcp_keepalive(name: &str, enabled: bool) -> Case {
     })
 }
 
-/// Streams beyond a connection's limit cause another connection to be opened.
+/// Creates a case with six concurrent streams and at most `limit` streams per upstream connection. Streams beyond a
+/// connection's limit make the proxy open another connection.
 fn streams(limit: u32, connections: u64) -> Case {
     let name = format!("six streams, at most {limit} per connection");
     let configuration =
@@ -425,8 +426,8 @@ fn tcp_max_duration() -> Case {
     })
 }
 
-/// Creates a case with the configuration of a sidecar that has an `egressProxy`. A connection with a known SNI goes to
-/// the server for that name. All other traffic goes unchanged to the egress proxy.
+/// Creates a case with the configuration of a sidecar that has an `egressProxy`. A TLS connection whose SNI is a known
+/// host name goes to that host's server. All other traffic is forwarded unchanged to the egress proxy.
 fn egress() -> Case {
     let configuration = |scope: &CaseScope| {
         let chain = |name: &str| {

@@ -99,8 +99,8 @@ fn case(name: String, filters: Vec<Value>, special: Option<Value>, requests: Vec
     )
 }
 
-/// Creates a case in which both proxies must match each other, and must also accept exactly the first `accepted`
-/// requests.
+/// Creates a case in which the two proxies must behave identically. In addition, each proxy must accept the first
+/// `accepted` requests and reject the others.
 fn verdict_case(name: &str, filter: Value, accepted: usize, requests: Vec<Request>) -> Case {
     Case::new(
         GROUP,

@@ -453,8 +453,8 @@ fn busy() -> Case {
             one_route(scope, json!({}), upstream)
         },
         |fixture| async move {
-            // Make host 0 busy by sending requests that it answers slowly. Out of 32 requests, it is very unlikely that
-            // none goes to host 0.
+            // Make host 0 busy by sending requests that it answers slowly. With 32 requests, it is almost certain that
+            // at least one goes to host 0.
             let slow = Request::get("/").plan("0=200+after:6000");
             let in_flight = {
                 let fixture = fixture.clone();

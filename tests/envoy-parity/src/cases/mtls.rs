@@ -96,7 +96,8 @@ async fn s_client(
         tokio::fs::write(&file, credential).await?;
         command.args(["-cert", &file]);
     }
-    // Do not load the system CA bundle. Loading it takes longer than everything else that `openssl s_client` does here.
+    // Do not load the system CA bundle, because loading the bundle would take longer than the rest of this `openssl
+    // s_client` run.
     command
         .args(["-no-CAfile", "-no-CApath"])
         .stdin(Stdio::piped())
@@ -133,7 +134,8 @@ fn case(name: &str, credential: Result<String>, status: Option<&'static str>) ->
                 let actual = output_text
                     .strip_prefix("HTTP/1.1 ")
                     .and_then(|rest| rest.get(..3));
-                // `depth=0` proves that the client got far enough to receive the server's certificate.
+                // `depth=0` in openssl's output shows that the handshake got far enough for the client to receive the
+                // server's certificate.
                 ensure!(
                     actual == status && output_text.contains("depth=0"),
                     "{version}: {output_text}"

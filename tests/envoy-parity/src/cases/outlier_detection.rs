@@ -86,8 +86,9 @@ fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Val
         move |fixture| async move {
             for number in 0..number_of_hosts * 8 {
                 hosts(&fixture, number, 1, plan).await?;
-                // Request the counters to synchronize with Envoy's main thread, which may lag on a busy machine. The
-                // main thread serves this admin request only after it has processed any pending ejection.
+                // Read the counters only to synchronize with Envoy's main thread, which may lag on a busy machine. The
+                // main thread serves the admin request for the counters only after it has processed any pending
+                // ejection.
                 fixture.counters("a", DETECTED).await?;
             }
             let all = format!("{}/{}/", fixture.scope.side, fixture.scope.name);
@@ -95,7 +96,7 @@ fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Val
             let mut shares: Vec<usize> = (0..number_of_hosts)
                 .map(|host| attempts.iter().filter(|one| one.host == host).count())
                 .collect();
-            // The starting host is random, so sort the counts.
+            // The load balancer starts at a random host, so sort the per-host request counts before comparing them.
             shares.sort_unstable();
             let mut times = BTreeMap::new();
             for (index, share) in shares.into_iter().enumerate() {
@@ -235,7 +236,8 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
             let mut elapsed = Duration::ZERO;
             for _ in 0..ejection {
                 // Send three requests per host without any delay, so that the failing host is ejected again before the
-                // next sweep. A sweep that finds the host healthy would shorten its next ejection.
+                // next outlier detection sweep. If a sweep found the host healthy, the host's next ejection would be
+                // shorter.
                 for _ in 0..6 {
                     fixture
                         .send(number, &Request::get("/").plan("0=500"))
@@ -273,8 +275,8 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
     )
 }
 
-/// Creates a case for ejections that the periodic sweep decides from the statistics of all hosts: success rate and
-/// failure percentage.
+/// Creates a case for success rate or failure percentage ejection. The periodic outlier detection sweep decides these
+/// ejections from the statistics of all hosts.
 fn sweeps(name: &'static str, settings: Value) -> Case {
     Case::new(
         GROUP,

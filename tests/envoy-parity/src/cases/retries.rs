@@ -193,7 +193,8 @@ fn unreachable_upstream() -> Case {
         },
         |fixture| async move {
             let mut response = fixture.send(0, &Request::get("/")).await?;
-            // The proxies word a refused connection differently, so compare only the start of the body.
+            // The two proxies use different error messages for a refused connection, so compare only the start of the
+            // body.
             response.body = response
                 .body
                 .split(':')
@@ -316,8 +317,8 @@ fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
                 "{late} of 100 backoff delays exceeded their limit"
             );
             // Compare the mean backoff of each retry. The tolerance is a third of that retry's maximum backoff, plus
-            // scheduling slack. The mean of 25 samples deviates by more than a third of the maximum in only one of
-            // 10,000 runs.
+            // scheduling slack. The mean of 25 samples deviates by more than a third of the maximum backoff in only one
+            // of 10,000 runs.
             let mut times = BTreeMap::new();
             let mut limit = base_ms;
             for (index, mean) in means.iter().enumerate() {

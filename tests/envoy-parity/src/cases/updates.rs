@@ -20,7 +20,8 @@ const SAMPLE_SIZE: usize = 400;
 const FIRST_DURING: usize = 1000;
 const FIRST_AFTER: usize = 50_000;
 
-/// Returns the distinct kinds of responses, which do not depend on when the change took effect.
+/// Returns the distinct kinds of responses. Unlike the number of responses of each kind, this set does not depend on
+/// when the change took effect.
 fn classes(responses: &[Response]) -> Vec<String> {
     let class_of = |response: &Response| match response.get("x-host") {
         Some(_) => response.status.to_string(),
@@ -77,8 +78,8 @@ impl Change {
         })
     }
 
-    /// Returns the kinds of responses that occurred during the change, but neither before nor after it. The time at
-    /// which a change takes effect varies, but the result must always be empty.
+    /// Returns the kinds of responses that occurred during the change, but neither before nor after the change. The
+    /// result must be empty, regardless of when the change takes effect.
     fn transient(&self) -> Vec<String> {
         let steady = [classes(&self.before), classes(&self.after)].concat();
         let mut during = classes(&self.during);

@@ -169,8 +169,8 @@ async fn scripted(action: &str, host: usize, head_only: bool) -> Result<BoxedRes
     Ok(response.status(status).body(body)?)
 }
 
-/// Mock rate limit service. It decides from the request's descriptors whether the request is over the limit. It records
-/// the descriptors under the value of their `key` entry.
+/// Mock rate limit service. It decides from the request's descriptors whether the request is over the limit. It also
+/// records the descriptors, using the value of the descriptor entry named `key` as the request key.
 fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<BoxedResponse> {
     let query = RateLimitRequest::decode(message)?;
     let entries = || query.descriptors.iter().flat_map(|one| &one.entries);

@@ -17,8 +17,8 @@ use crate::transcode;
 pub const CHECK_PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
 pub const GRPC_EXPORT_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 pub const HTTP_EXPORT_PATH: &str = "/v1/traces";
-/// Index of the only host that allows connection-level authorization checks. All other hosts deny them. The host
-/// decides the verdict because these checks carry no `x-verdict` header.
+/// Index of the only upstream host that allows connection-level authorization checks. All other hosts deny these
+/// checks. The verdict depends on the host because a connection-level check has no `x-verdict` header.
 const ALLOWS_CONNECTIONS: usize = 1;
 
 /// Handles a check request. The verdict is a `CheckResponse` in JSON, `hang`, or `broken` (an allow followed by a gRPC

@@ -273,8 +273,9 @@ fn is_sensitive(field: &Field) -> bool {
     matches!(field, Field::Header(_, value) if value.is_sensitive())
 }
 
-/// Decoded HPACK blocks survive a round trip through the encoder, sensitive fields stay sensitive, and the dynamic
-/// table never exceeds the agreed size. The first byte sets the table size that the encoder's peer allows.
+/// Checks three HPACK properties: decoded blocks survive a round trip through the encoder, sensitive fields stay
+/// sensitive, and the dynamic table never exceeds the agreed size. The first input byte sets the maximum table size
+/// that the peer allows the encoder to use.
 pub fn hpack(bytes: &[u8]) {
     let Some((allowed, bytes)) = bytes.split_first() else {
         return;

@@ -14,7 +14,7 @@ use trireme_xds::{Kind, parse};
 pub fn client_hello(bytes: &[u8]) {
     let result = peek(bytes);
     assert!(result != PeekResult::Incomplete || bytes.len() < MAX_BYTES);
-    // Test only two prefixes, because testing all would take quadratic time.
+    // Test only two prefixes of the input, because testing every prefix would take quadratic time.
     for cut in [bytes.len() / 2, bytes.len().saturating_sub(1)] {
         let early = peek(&bytes[..cut]);
         assert!(early == PeekResult::Incomplete || early == result);

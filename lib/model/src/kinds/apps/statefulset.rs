@@ -162,8 +162,8 @@ fn child_of<'a>(
     map_mut(map.entry(field).or_insert_with(|| json!({})))
 }
 
-/// Returns a copy of the spec whose pod template has one extra volume for each volume claim template. The pods that the
-/// controller creates have the same volumes.
+/// Returns a copy of the StatefulSet spec in which the pod template has one extra volume for each volume claim
+/// template. The StatefulSet controller adds the same volumes to the pods that it creates.
 fn with_volumes(spec: &Value) -> Value {
     let mut spec = spec.clone();
     let mut seen = BTreeSet::new();

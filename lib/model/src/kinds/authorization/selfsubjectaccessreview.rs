@@ -76,8 +76,8 @@ pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
                 &path,
                 &mut selector_errors,
             );
-            // Tolerate unknown operators, which later releases may add. A requirement with an unknown operator is
-            // ignored, so it does not narrow the request that is authorized.
+            // Tolerate unknown operators, which later releases may add. Authorization ignores a selector requirement
+            // with an unknown operator, so the request is authorized as if it did not have that requirement.
             selector_errors.retain(|error| !error.field.ends_with(".operator"));
             errors.extend(selector_errors.into_iter().map(|error| FieldError {
                 field: error.field.replace("matchExpressions", "requirements"),

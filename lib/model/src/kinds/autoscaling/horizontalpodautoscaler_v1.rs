@@ -1,5 +1,6 @@
-//! HorizontalPodAutoscaler in `autoscaling/v1`. This version is a view of the stored v2 objects, and CPU utilization is
-//! the only metric that it has fields for. As in Kubernetes, the other v2 fields round-trip through annotations.
+//! HorizontalPodAutoscaler in `autoscaling/v1`. This version is a view of the stored v2 objects. Its only metric fields
+//! are for CPU utilization. As in Kubernetes, the v2 fields that v1 lacks are kept in annotations, so that they survive
+//! a round trip through v1.
 
 use serde_json::{Map, Value, json};
 

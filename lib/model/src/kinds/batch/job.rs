@@ -560,8 +560,9 @@ fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Copies the scheduling directives, such as the node selector and tolerations, from the old template, so that the
-/// immutability check ignores them. These fields are mutable as long as the Job is suspended and has never started.
+/// Copies the scheduling directives, such as the node selector and tolerations, from the old pod template into
+/// `template`, so that the immutability check ignores changes to them. These fields are mutable as long as the Job is
+/// suspended and has never started.
 fn copy_scheduling_directives(template: &mut Value, old: &Value) {
     let copy_fields = |new: &mut Value, old: &Value, fields: &[&str]| {
         let new = map_mut(new);

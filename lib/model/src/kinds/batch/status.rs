@@ -36,8 +36,8 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid(path, "", "must not be empty"));
         }
     }
-    // Skip index lists that have not changed. `completions` may have been lowered since they were written, which would
-    // make them look out of range.
+    // Skip index lists that have not changed. `completions` may have been lowered since a list was written, and its
+    // indexes would then be rejected as out of range.
     for field in ["completedIndexes", "failedIndexes"] {
         let indexes = text(status, field);
         if indexes.is_empty() || status[field] == old["status"][field] {

@@ -69,7 +69,7 @@ impl Rules for Node {
         }
     }
 
-    /// Older clients only set `podCIDR`, so it takes precedence over `podCIDRs`.
+    /// If `podCIDR` and `podCIDRs` disagree, `podCIDR` takes precedence, because older clients only set that field.
     fn prepare_create(&self, object: &mut Value) {
         let (cidr, first) = (
             text(&object["spec"], "podCIDR"),

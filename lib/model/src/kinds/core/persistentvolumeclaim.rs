@@ -43,8 +43,9 @@ impl Rules for PersistentVolumeClaim {
         sync_data_sources(child(object, "spec"), false);
     }
 
-    /// If an update has only one of `dataSource` and `dataSourceRef`, restores the missing field from the other field.
-    /// A client that knows only one of the two fields omits the other when it writes the claim back.
+    /// If an update has only one of `dataSource` and `dataSourceRef`, restores the missing field from the field that is
+    /// present. This is needed because a client that knows only one of the two fields drops the unknown field when it
+    /// writes the claim back.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         let had_source = ["dataSource", "dataSourceRef"]
             .iter()

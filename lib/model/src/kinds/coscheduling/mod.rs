@@ -1,5 +1,5 @@
-//! The group `scheduling.x-k8s.io`. Its PodGroup is built in, but looks to clients like the custom resource of the
-//! scheduler-plugins project.
+//! The API group `scheduling.x-k8s.io`. Its PodGroup kind is built in, but to clients it looks like the PodGroup custom
+//! resource of the scheduler-plugins project.
 
 pub(super) mod podgroup;
 

@@ -8,7 +8,8 @@ use serde_json::Value;
 /// match the same values many times.
 const MAX_RESULTS: usize = 10_000;
 
-/// Maximum length of a path. It bounds the nesting of filters, and thus the recursion in parsing and evaluation.
+/// Maximum length of a path in bytes. The limit bounds the nesting depth of filters, and therefore the recursion depth
+/// of parsing and evaluation.
 const MAX_BYTES: usize = 2048;
 
 /// Maximum number of values that one evaluation may visit. Nested filters with `..` would otherwise take exponential

@@ -1,6 +1,6 @@
-//! Istio's kinds. They are built in but look like custom resources to clients. All versions of a kind are views of the
-//! same stored objects, which are stored as v1 if the kind has a v1. Deprecated fields are converted (`crate::istio`)
-//! before the object is defaulted and validated.
+//! Istio's kinds. They are built in but look like custom resources to clients. All API versions of a kind are views of
+//! the same stored objects. The storage version is v1 for every kind that has a v1 version. Deprecated fields are
+//! converted (`crate::istio`) before the object is defaulted and validated.
 
 use serde_json::Value;
 

@@ -41,7 +41,7 @@ impl Rules for ResourceSlice {
         true
     }
 
-    /// Preserves a taint's `timeAdded` when a driver rewrites the taint without it.
+    /// Preserves a device taint's `timeAdded` when a driver rewrites the taint without that field.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         for device in each(
             new.get_mut("spec").and_then(Value::as_object_mut),

@@ -99,8 +99,8 @@ impl Rules for CsiDriver {
         }
     }
 
-    /// The fields that existing mounts depend on are immutable. The other fields can change, because they are read
-    /// again on each use.
+    /// Fields that existing volume mounts depend on are immutable. The other fields can change, because they are read
+    /// again each time they are used.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         for field in ["attachRequired", "volumeLifecycleModes"] {
             check_immutable(new, old, &["spec", field], "field is immutable", errors);

@@ -66,8 +66,8 @@ impl Rules for CsiNode {
         }
     }
 
-    /// A driver's node ID and topology keys are immutable: to change them, remove the driver's entry and add it again.
-    /// Its volume limit can change.
+    /// A CSI driver's node ID and topology keys are immutable: to change them, remove the driver's entry and add it
+    /// again. The driver's volume limit can change.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let stored = index_by(&old["spec"]["drivers"], "name");
         for driver in items(&new["spec"]["drivers"]) {

@@ -86,9 +86,9 @@ impl Structural {
         path: &str,
         errors: &mut Vec<FieldError>,
     ) {
-        // Stop early once there are more errors than a response can list. Stopping is safe with ratcheting: if the
-        // collected errors are later discarded because the value is unchanged, the skipped errors would have been
-        // discarded too.
+        // Stop early once there are more errors than a response can list. This is safe with validation ratcheting,
+        // which discards the errors of a value that the update did not change: if ratcheting discards the collected
+        // errors, it would also have discarded the skipped errors.
         if errors.len() > MAX_CAUSES || value.is_null() && self.nullable {
             return;
         }
@@ -101,8 +101,8 @@ impl Structural {
         match value {
             Value::Object(map) => {
                 for (name, value) in map {
-                    // Do not ratchet `apiVersion` and `kind`: the stored version may differ from the one that the
-                    // object was written in.
+                    // Do not apply validation ratcheting to `apiVersion` and `kind`, because the API version of the
+                    // stored object may differ from the API version in which the object was written.
                     let can_ratchet =
                         !(path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind"));
                     let old = old.filter(|_| can_ratchet).and_then(|old| old.get(name));

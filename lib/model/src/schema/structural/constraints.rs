@@ -234,8 +234,8 @@ impl Constraints {
         }
     }
 
-    /// Checks `allOf`, `anyOf`, `oneOf` and `not`. If no alternative matches, the errors of the closest one are also
-    /// reported.
+    /// Checks `allOf`, `anyOf`, `oneOf` and `not`. If no subschema matches, the errors of the subschema that comes
+    /// closest to matching are also reported.
     fn check_junctors(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
         for (junctor, schemas) in &self.combinations {
             let mut matching = 0;

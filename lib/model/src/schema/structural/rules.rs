@@ -107,8 +107,8 @@ impl Rules {
 struct OldValue<'a> {
     /// The value of `oldSelf`.
     old: Option<&'a Value>,
-    /// True if the value is unchanged. For a value that cannot be matched to an old version, true if the nearest
-    /// ancestor that can be matched is unchanged.
+    /// True if the update did not change the value. If the value cannot be matched to an old version, this flag is
+    /// inherited from the nearest ancestor that can be matched.
     unchanged: bool,
 }
 
@@ -182,8 +182,8 @@ impl RuleEvaluator<'_> {
                     };
                     let old = before.old.and_then(|old| old.get(name));
                     let mut before = child_state(child, value, old);
-                    // Do not ratchet `apiVersion` and `kind`: the stored version may differ from the one that the
-                    // object was written in.
+                    // Do not apply validation ratcheting to `apiVersion` and `kind`, because the API version of the
+                    // stored object may differ from the API version in which the object was written.
                     before.unchanged &=
                         !(path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind"));
                     let path = if schema.properties.contains_key(name) {

@@ -178,7 +178,8 @@ fn cel_rules_are_enforced() {
         messages(&schema, &of(1, "db-b"), Some(&of(1, "db-a"))),
         ["spec: Forbidden: the name stays"]
     );
-    // An existing violation is ratcheted to a warning. Transition rules are never ratcheted.
+    // Validation ratcheting turns a violation that the stored object already has into a warning. Ratcheting never
+    // applies to transition rules.
     assert_eq!(
         messages(&schema, &of(2, "a"), Some(&of(1, "a"))),
         ["warning: spec.name: Invalid value: \"a\": failed rule: self.startsWith('db-')"]

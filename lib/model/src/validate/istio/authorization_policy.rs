@@ -50,8 +50,8 @@ pub(super) fn check_target(spec: &impl Targeted, report: &mut Report) {
     }
 }
 
-/// Validates a policy with the CUSTOM action. The external authorization provider is called before JWT authentication,
-/// so that the provider can supply a token.
+/// Validates a policy with the CUSTOM action. The proxy calls the external authorization provider before it performs
+/// JWT authentication, so that the provider can add a token to the request.
 fn check_custom(spec: &AuthorizationPolicySpec, report: &mut Report) {
     if spec.provider.as_ref().is_none_or(|it| it.name.is_empty()) {
         report.required(

@@ -10,8 +10,8 @@ use crate::istio::v1alpha1_security::{
     ServiceRoleBinding, Subject, constrained_label,
 };
 
-/// Maximum number of combinations of JWT trigger rules. A combination selects at most one trigger rule for each issuer,
-/// and the proxy configuration needs a separate rule for every combination.
+/// Maximum number of combinations of JWT trigger rules. A combination consists of at most one trigger rule for each
+/// issuer. The limit is needed because the proxy configuration contains a separate rule for every combination.
 const MAX_TRIGGER_COMBINATIONS: usize = 64;
 /// Constraint keys that match the workload rather than the request.
 const WORKLOAD_CONSTRAINTS: [&str; 3] = [
@@ -102,10 +102,11 @@ pub fn config(object: &ClusterRbacConfig, report: &mut Report) {
         (RbacMode::OnWithExclusion, "spec.exclusion", &spec.exclusion),
     ] {
         match (spec.mode == mode, target) {
-            (true, None) => {
-                report.required(path, "required in this mode; use {} to select nothing")
-            }
-            (false, Some(_)) => report.warn(path, "has no effect in this mode"),
+            (true, None) => report.required(
+                path,
+                "required by the selected spec.mode; use {} to select nothing",
+            ),
+            (false, Some(_)) => report.warn(path, "has no effect with the selected spec.mode"),
             _ => {}
         }
     }

@@ -85,8 +85,8 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     if !all_valid {
         return;
     }
-    // Sort the hosts by their names spelled backwards. Each wildcard is then directly followed by the hosts that it
-    // covers, so one pass finds all overlaps.
+    // Sort the hosts by their reversed names, so that hosts with a common suffix are adjacent. Each wildcard host is
+    // then directly followed by the hosts that it matches, and a single pass finds all overlaps.
     let mut sorted: Vec<usize> = (0..spec.hosts.len()).collect();
     sorted.sort_by_cached_key(|index| {
         let name = &spec.hosts[*index];

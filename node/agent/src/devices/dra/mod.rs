@@ -86,7 +86,7 @@ struct ClaimCheckpoint {
     namespace: String,
     name: String,
     uid: String,
-    /// Drivers that may have been called for this claim.
+    /// The DRA drivers that may already have been asked to prepare this claim.
     drivers: BTreeSet<String>,
     /// Devices that the drivers prepared.
     devices: Vec<PreparedDevice>,
@@ -94,7 +94,7 @@ struct ClaimCheckpoint {
 
 #[derive(Serialize, Deserialize)]
 struct PreparedDevice {
-    /// The claim's requests that this device serves. Empty means all.
+    /// The names of the claim's requests that this device satisfies. An empty list means all requests of the claim.
     requests: Vec<String>,
     /// CDI device names.
     names: Vec<String>,
@@ -192,8 +192,9 @@ async fn prepare_one(
             .collect(),
         devices: Vec::new(),
     };
-    // Look up the drivers before writing the checkpoint. A driver in the checkpoint must be called when the pod is
-    // deleted, so recording a driver that never registers would block the deletion.
+    // Look up the drivers before writing the checkpoint. Every driver in the checkpoint must be called to unprepare the
+    // claim when the pod is deleted. If the checkpoint listed a driver that never registers, the pod's deletion would
+    // be blocked.
     let drivers = claim_state
         .drivers
         .iter()

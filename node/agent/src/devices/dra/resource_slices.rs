@@ -1,5 +1,5 @@
-//! ResourceSlice cleanup. An uninstalled DRA driver cannot delete its slices, so the node deletes them to keep pods
-//! from being scheduled onto the driver's devices.
+//! ResourceSlice cleanup. An uninstalled DRA driver cannot delete its own ResourceSlices. The node agent deletes them,
+//! so that the scheduler stops allocating the driver's devices to pods.
 
 use super::DraManager;
 use crate::host::checkpoint;

@@ -13,13 +13,13 @@ use trireme_model::ambient;
 use trireme_network::intercept::PROXY_MARK;
 
 const CONFIG_FILE: &str = "order.json";
-/// The audience of the proxy's token. Like a sidecar's token, it is accepted only by the control plane and is valid for
-/// 12 hours.
+/// The audience of the proxy's service account token. Like a sidecar's token, this token is accepted only by the mesh
+/// control plane and is valid for 12 hours.
 const TOKEN_AUDIENCE: &str = "istio-ca";
 const TOKEN_SECONDS: i64 = 43_200;
 const API_PORT: u16 = 443;
-/// Locations of the system CA bundle on common distributions. The host's bundle is copied to the first of these paths,
-/// which is the one that the proxy reads.
+/// Locations of the system CA bundle on common Linux distributions. The proxy reads only the first of these paths, so
+/// the host's bundle is copied to that path below the enrollment's `root` directory.
 const SYSTEM_CA_BUNDLES: [&str; 3] = [
     "etc/ssl/certs/ca-certificates.crt",
     "etc/pki/tls/certs/ca-bundle.crt",
@@ -73,10 +73,11 @@ pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String>
 }
 
 impl ProxyConfig {
-    /// Updates the token and the CA bundle. The configuration file is written only once, and after the other files,
-    /// because the proxy starts serving the pod as soon as the configuration file exists.
+    /// Updates the token and the CA bundle. The configuration file is written only once. It is written after the other
+    /// files, because the proxy starts serving the pod as soon as the configuration file exists.
     ///
-    /// Nothing is fsynced, because the pod's network namespace does not survive a power failure either.
+    /// The files are not fsynced. They are useless after a power failure, because the pod's network namespace no longer
+    /// exists then.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         let root = directory.join("root");
         create_private_dir(&root)?;

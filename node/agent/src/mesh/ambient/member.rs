@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use trireme_network::{Interception, NetworkError};
 
 /// Interval for refreshing the token and the CA bundle. A token is still valid for hours when it becomes due for
-/// renewal, so renewing it up to one interval late is harmless.
+/// renewal, so a renewal that is late by up to this interval is harmless.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed step.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,8 +26,8 @@ const LEAVE_DELAY: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DesiredMembership {
     Enrolled,
-    /// The pod should leave the mesh, but its status in the API server still has the mesh condition, which tells
-    /// clients that the node proxy serves the pod.
+    /// The pod should leave the mesh, but its status in the API server still has the mesh condition. That condition
+    /// tells clients that the node proxy still serves the pod.
     Withdrawn,
     Removed,
 }
@@ -136,15 +136,15 @@ impl Member {
         let _ = self.worker.send(PodMessage::MeshChanged).await;
     }
 
-    /// Enrolls the pod. For a pod that is already served, refreshes its files.
+    /// Enrolls the pod. If the node proxy already serves the pod, only refreshes the pod's enrollment files.
     async fn join(&self) -> Result<(), String> {
         if self.with_enrollment(|entry, _| Ok(entry.stage == Stage::Served))? {
             return self.write_config().await;
         }
         // Installing the interception rules resets the open connections in the pod's network namespace, including the
         // proxy's connection to the control plane. The rules are therefore normally installed before the proxy starts
-        // serving the pod. If the application is already running, they are installed last instead, so that the
-        // application keeps its network access while the proxy starts.
+        // serving the pod. If the application is already running, the rules are instead installed after the proxy has
+        // started serving the pod, so that the application keeps its network access in the meantime.
         let joined = async {
             if !self.is_running {
                 self.intercept().await?;

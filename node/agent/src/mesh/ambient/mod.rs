@@ -50,7 +50,7 @@ const INTERCEPTED: &str = "intercepted";
 /// The state of a pod's enrollment.
 #[derive(Clone, Debug, PartialEq)]
 enum Stage {
-    /// The pod is joining the mesh. If joining has been blocked for a while, the variant contains the cause.
+    /// The pod is joining the mesh. If joining has been blocked for a while, the value is the reason why it is blocked.
     Joining(Option<String>),
     Served,
     /// The pod is leaving the mesh. Its interception rules may still be active, but its mesh condition is removed so
@@ -73,7 +73,7 @@ pub(crate) struct Ambient {
     pods: Arc<PodIndex>,
     services: watch::Receiver<Arc<Services>>,
     directory: PathBuf,
-    /// The namespaces that are labelled for ambient mode, which enrolls their pods.
+    /// The namespaces that are labelled for ambient mode. The label enrolls the pods of these namespaces in the mesh.
     namespaces: watch::Sender<BTreeSet<String>>,
     /// Enrollments by pod UID. The files of an enrollment are modified only while the internal lock of this watch
     /// channel is held.
@@ -124,7 +124,8 @@ fn truncate_to_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }
 
-/// Restores the previous agent's enrollments for known pods and removes all others.
+/// Restores the enrollments that the previous agent process left on disk, at most one for each known pod. Removes all
+/// other enrollments.
 fn restore_enrollments(
     pods: &Path,
     is_known: impl Fn(&str) -> bool,
@@ -182,7 +183,8 @@ impl Ambient {
         }
     }
 
-    /// Returns true if the pod's labels and the cached namespace labels enroll the pod.
+    /// Returns true if the pod should be in the ambient mesh, judging by the pod's labels and the cached labels of its
+    /// namespace.
     fn should_enroll(&self, pod: &Pod) -> bool {
         let candidate = candidate(pod);
         candidate.is_enrolled(self.namespaces.borrow().contains(candidate.namespace))
@@ -316,8 +318,8 @@ pub(crate) async fn wait_until_intercepted(
     uid: &str,
     attempt: u32,
 ) -> Result<(), String> {
-    // Checking whether the cached namespace labels are stale requires the API server. A container restart must not
-    // depend on the API server, so only the container's first start makes this check.
+    // Checking whether the cached namespace labels are stale requires a request to the API server. A container restart
+    // must not depend on the API server, so the check is made only at the container's first start.
     let may_be_stale = attempt == 0 && was_enrolled_at_creation(pod);
     if !ambient.should_enroll(pod) && !may_be_stale {
         return Ok(());

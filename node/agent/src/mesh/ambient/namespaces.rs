@@ -34,8 +34,8 @@ async fn list(ambient: &Ambient) -> Result<BTreeSet<String>, Error> {
         .collect())
 }
 
-/// Lists the ambient mode namespaces, retrying until the request succeeds. API servers that run the first Trireme
-/// release do not authorize nodes to make this request.
+/// Lists the ambient mode namespaces, retrying until the request succeeds. The request fails while the API servers run
+/// the first Trireme release, which does not authorize nodes to list namespaces.
 async fn list_with_retry(ambient: &Ambient) -> BTreeSet<String> {
     loop {
         match list(ambient).await {

@@ -21,7 +21,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// The backoff resets once the proxy has run this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
-/// Poll interval for a new proxy's socket, until `START_TIMEOUT`.
+/// How often to try connecting to the socket of a newly started proxy. The attempts stop after `START_TIMEOUT`.
 const SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The only environment variables that the proxy inherits from the agent. The list is restricted because custom tags in

@@ -16,8 +16,8 @@ use tokio::sync::{mpsc, watch};
 use trireme_network::arp::{ArpSocket, MacAddress, Packet};
 use trireme_node_lifecycle::l2_election::{Effect, Election, POLL_INTERVAL_MS};
 
-/// Number of recent queries whose replies are accepted. One query is sent per poll interval, so this limits how late a
-/// reply may arrive.
+/// Number of recent election queries for which replies are still accepted. One query is sent per poll interval, so a
+/// reply may be late by at most this many poll intervals.
 const MAX_PENDING_NONCES: usize = 4;
 /// Limit on reads from one socket per iteration, so that a flood cannot starve the timers.
 const MAX_READS_PER_ITERATION: usize = 256;
@@ -240,7 +240,8 @@ impl State {
         self.election.holds(address) && links.any(|link| self.links.contains_key(link))
     }
 
-    /// For each address, queries the nodes that rank higher than this node. The queries to the same node are batched.
+    /// For each load balancer IP, asks the nodes that rank higher than this node whether they announce that IP. Queries
+    /// to the same node are batched.
     fn query_peers(&mut self) {
         let mut queries: BTreeMap<SocketAddr, Vec<(IpAddr, bool)>> = BTreeMap::new();
         for (address, assignment) in self.assignments.iter() {
@@ -270,8 +271,8 @@ impl State {
         if let Some(socket) = &self.peer_socket
             && let Err(error) = socket.send_to(&message.encode(), to)
         {
-            // The message is sent again in the next poll interval, and the election handles a peer that does not
-            // respond.
+            // A send failure is only logged. The message is sent again in the next poll interval, and the election
+            // tolerates a peer that does not respond.
             tracing::debug!(%to, %error, "failed to send an L2 election message");
         }
     }
@@ -330,7 +331,8 @@ impl State {
 
     /// Receives the next datagram and its sender. The message is `None` if it is malformed.
     fn next_message(&mut self) -> Option<(Option<Message>, SocketAddr)> {
-        // One byte more than the largest message, so that a truncated oversized datagram cannot parse as valid.
+        // The buffer is one byte larger than the largest valid message. An oversized datagram is truncated to the
+        // buffer size, so it is still too long to parse as a valid message.
         let mut buffer = [0; MAX_MESSAGE_BYTES + 1];
         match self.peer_socket.as_ref()?.recv_from(&mut buffer) {
             Ok((length, from)) => Some((Message::decode(&buffer[..length]), from)),
@@ -385,8 +387,8 @@ impl State {
                 let effect = self.election.on_announcement(address, comes_first, now_ms);
                 effect.into_iter().collect()
             }
-            // A gratuitous ARP announcement consists of a request and a reply. Ignore the reply, because only the
-            // request carries the sender's rank.
+            // A node announces an address by sending both a gratuitous ARP request and a gratuitous ARP reply. Ignore
+            // the reply, because only the request carries the sender's rank.
             None if packet.is_announcement() && !packet.is_request() => Vec::new(),
             None => self.election.on_foreign_claim(address, now_ms),
         }

@@ -66,7 +66,8 @@ pub(super) struct L2Config {
 /// This node's network interfaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Links {
-    /// For each address that is on a directly connected subnet, the index of the interface on that subnet.
+    /// Maps each address that is on a directly connected subnet to the index of the interface that is connected to that
+    /// subnet.
     pub on_link: BTreeMap<Ipv4Addr, u32>,
     pub by_name: BTreeMap<String, u32>,
 }
@@ -75,7 +76,7 @@ pub(super) struct Links {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub rank: u8,
-    /// The nodes that outrank this one.
+    /// The addresses of the nodes that rank higher than this node.
     pub predecessors: Vec<SocketAddr>,
     /// The interfaces on which the address is announced.
     pub links: Vec<u32>,
@@ -155,9 +156,11 @@ pub(super) fn assignments(
     owners.iter().filter_map(assignment).collect()
 }
 
-/// Returns `None` if this node may not announce the address. Otherwise returns a predicate that selects the nodes that
-/// may announce the address, and the interfaces on which this node announces it. An interface list of `None` means the
-/// interface on the address's subnet.
+/// Returns `None` if this node may not announce the address. Otherwise returns two values:
+///
+/// - A predicate that is true for each node that may announce the address.
+/// - The interfaces on which this node announces the address. `None` here means the interface that is connected to the
+///   address's subnet.
 fn allowed_announcers<'a>(
     address: Ipv4Addr,
     config: &'a L2Config,

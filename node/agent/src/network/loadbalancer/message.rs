@@ -26,7 +26,7 @@ pub(super) struct Message {
     pub kind: Kind,
     /// The query's nonce, which the reply echoes.
     pub nonce: u64,
-    /// Each address, with a flag that is true if the sender announces it.
+    /// The queried addresses. The flag of an address is true if the sender of this message announces that address.
     pub addresses: Vec<(IpAddr, bool)>,
 }
 

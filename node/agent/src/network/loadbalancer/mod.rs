@@ -24,14 +24,14 @@ use trireme_model::{kinds, meta};
 use trireme_network::{NetworkError, segment};
 use trireme_node_lifecycle::EventType;
 
-/// Debounce delay, so that a list of Services is processed as one change.
+/// Debounce delay, so that the many changes from listing all Services are processed in one batch.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 /// Interval for polling the host's interfaces, whose changes are not watched.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks of whether the API server serves the MetalLB resources yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Capacity of the announcer's event queue. It is large enough for the events of a node that announces every address of
-/// a pool while the API server is unreachable.
+/// Capacity of the announcer's event queue. The queue can hold all events even if this node starts announcing every
+/// address of a pool while the API server is unreachable.
 const EVENT_QUEUE_CAPACITY: usize = 256;
 
 /// Applies a Node change to the candidates. Returns true if they changed.
@@ -73,7 +73,8 @@ fn apply_change<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool
     }
 }
 
-/// Waits until the API server serves L2Advertisements. Servers of older releases do not.
+/// Waits until the API server serves L2Advertisements. API servers that run older Trireme releases do not serve this
+/// resource.
 async fn wait_until_served(network: &NodeNetwork) {
     let options = ListOptions::default();
     while let Err(error) = network
@@ -194,7 +195,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 due = Instant::now() + RESYNC_INTERVAL;
                 let view = services.borrow_and_update().clone();
                 // Wait for the complete list of Services. With a partial list, the node would stop announcing the
-                // addresses of the Services that are still missing.
+                // addresses of the Services that have not been listed yet.
                 if view.is_synced() {
                     ip_owners = owners(&view);
                     let nodes = candidates.borrow_and_update().clone();

@@ -279,7 +279,8 @@ struct SetInterner<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Group<'a> {
-    /// A single namespace by name (`Ok`) or a namespace selector (`Err`).
+    /// The namespaces of the peer group. `Ok` holds the name of a single namespace, and `Err` holds a namespace
+    /// selector. `Err` does not indicate a failure.
     namespaces: Result<&'a str, &'a LabelSelector>,
     pods: &'a LabelSelector,
 }
@@ -299,7 +300,8 @@ impl<'a> SetInterner<'a> {
         for peer in &rule.peers {
             match peer {
                 Peer::Block { range, except } => {
-                    // Skip a CIDR of the other IP family, which cannot match these packets.
+                    // Skip a CIDR of the other IP family. It cannot match any packet of the family for which the rules
+                    // are being built.
                     let range: Option<Cidr<A>> = range.parse().ok();
                     peers.blocks.extend(range.map(|range| Block {
                         range,

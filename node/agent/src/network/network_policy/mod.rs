@@ -34,11 +34,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a new pod waits for its policy rules to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A generation number higher than any real one. Setting it as the applied generation releases all current and future
-/// waiters.
+/// A generation number that is higher than any real generation. Setting the applied generation to this value makes all
+/// current and future calls to `wait_until_applied` return immediately.
 const ALL_GENERATIONS: u64 = u64::MAX;
 
-/// This node's pods by UID, and a generation that counts their changes.
+/// This node's pods by UID, and a generation number that is incremented whenever the pods change.
 #[derive(Clone, Debug, Default)]
 struct LocalPods {
     pods: BTreeMap<String, PolicyPod>,
@@ -75,7 +75,7 @@ impl Policies {
         }
     }
 
-    /// Records a pod with its addresses, or removes it. Returns the generation to pass to
+    /// Records a pod with its addresses, or removes the pod if `at` is `None`. Returns the generation to pass to
     /// [`Policies::wait_until_applied`].
     pub fn set_pod(&self, uid: &str, at: Option<(&Pod, Addresses)>) -> u64 {
         let new = at.and_then(|(pod, addresses)| subject(pod, addresses));
@@ -201,7 +201,8 @@ impl State {
         true
     }
 
-    /// Syncs the kernel rules for the given local pods. With `None`, only restores rules that were removed.
+    /// Syncs the kernel rules for the given local pods. If `local` is `None`, only restores the rules that another
+    /// process has removed from the kernel.
     fn sync_rules(
         &mut self,
         local: Option<BTreeMap<String, PolicyPod>>,

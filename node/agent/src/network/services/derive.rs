@@ -109,7 +109,8 @@ pub(super) fn rules_of<A: Address>(
         .filter_map(|range| range.trim().parse().ok())
         .collect();
     if sources.is_empty() && ranges.count() > 0 {
-        // All source ranges are in the other IP family. Deny all clients by allowing only the unspecified address.
+        // The Service restricts clients by source range, but all of its ranges are in the other IP family. An empty
+        // list would allow every client, so deny all clients by allowing only the unspecified address.
         sources.push(Cidr::single(A::from_number(0)));
     }
     let local = |policy: &Option<String>| policy.as_deref() == Some("Local");
@@ -467,7 +468,7 @@ mod tests {
             ipv6.sources,
             ["2001:db8::/32".parse::<Cidr<Ipv6Addr>>().unwrap()]
         );
-        // A node port is open only in the Service's IP families.
+        // A NodePort is opened only in the IP families in which the Service has a cluster IP.
         let one = set(&["fd43::7"]);
         assert_eq!(rules(&one, LOCAL_TOPOLOGY), []);
         assert_eq!(

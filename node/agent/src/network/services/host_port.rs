@@ -51,7 +51,8 @@ fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
     let rule = |port: &k8s_openapi::api::core::v1::ContainerPort| {
         let host_port = port_number(port.host_port)?;
         let host_ip: Option<A> = match port.host_ip.as_deref().unwrap_or_default() {
-            // Match every address of the node. `0.0.0.0` matches all IPv4 addresses.
+            // An empty host IP or `::` matches every address of the node. `0.0.0.0`, which is handled below, matches
+            // all of the node's IPv4 addresses.
             "" | "::" => None,
             // The kernel cannot redirect traffic from the IPv6 loopback address.
             "::1" => return None,

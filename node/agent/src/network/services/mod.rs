@@ -54,7 +54,8 @@ impl Services {
         self.services_listed && self.slices_listed
     }
 
-    /// Returns true once Services have been listed, which is enough for container environments.
+    /// Returns true once Services have been listed. The service environment variables of containers need only the
+    /// Services, not the EndpointSlices.
     pub fn listed(&self) -> bool {
         self.services_listed
     }
@@ -193,8 +194,8 @@ pub(crate) async fn run(
         }
         let deadline = tokio::time::sleep_until(last_sync + MIN_SYNC_INTERVAL);
         tokio::pin!(deadline);
-        // Check the elapsed time before awaiting the timer, because even a timer that has already expired does not
-        // complete until the next timer tick.
+        // Check the elapsed time before awaiting the timer. Even a timer whose deadline has passed does not complete
+        // until the runtime's next timer tick, which would delay the sync.
         while last_sync.elapsed() < MIN_SYNC_INTERVAL {
             tokio::select! {
                 () = &mut deadline => break,
@@ -353,8 +354,8 @@ fn ipv4_service_rules(network: &NodeNetwork, pod_cidr: Cidr) -> Option<ServiceRu
 
 fn ipv6_service_rules(cidrs: Ipv6Cidrs) -> Option<ServiceRules<Ipv6Addr>> {
     Some(ServiceRules::new(ServiceRulesConfig {
-        // Use the address that the node has within its own pod CIDR, even if the host has another IPv6 address, because
-        // all pods have a route to the address in the pod CIDR.
+        // Use the node's address within its own pod CIDR, even if the host has another IPv6 address. All pods have a
+        // route to the address in the pod CIDR.
         node_ip: AddressPool::node_address(cidrs.pods)?,
         pod_cidr: cidrs.pods,
         cluster_cidr: cidrs.cluster,

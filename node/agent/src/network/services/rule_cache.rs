@@ -36,7 +36,8 @@ impl<A> Default for RuleCache<A> {
 }
 
 impl<A> CacheEntry<A> {
-    /// Returns true if the inputs are unchanged. Pointer comparison suffices, because an update replaces the object.
+    /// Returns true if the Service and its EndpointSlices are unchanged. Comparing pointers is sufficient, because an
+    /// update replaces the `Arc` instead of modifying the object in place.
     fn is_current(&self, service: &Arc<Service>, slices: &Slices) -> bool {
         let mut pairs = self.slices.values().zip(slices.values());
         Arc::ptr_eq(&self.service, service)

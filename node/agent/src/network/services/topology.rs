@@ -20,7 +20,7 @@ pub(crate) struct NodeTopology<'a> {
 pub(super) struct SelectedEndpoints<A> {
     /// Endpoints for the `Cluster` traffic policy.
     pub cluster_wide: Vec<Endpoint<A>>,
-    /// Additional endpoints on this node, for the `Local` traffic policy.
+    /// The endpoints on this node that the `Local` traffic policy uses and that are not already in `cluster_wide`.
     pub local_only: Vec<Endpoint<A>>,
 }
 
@@ -107,7 +107,8 @@ fn usable_endpoints<'a, A: Address>(
                     local,
                 };
                 let new = (health, endpoint.hints.as_ref());
-                // An endpoint can appear in two slices while it moves between them.
+                // An endpoint can appear in two EndpointSlices while it moves from one to the other. Keep the healthier
+                // entry.
                 let old = usable.entry(found).or_insert(new);
                 if old.0 < health {
                     *old = new;
@@ -235,7 +236,8 @@ mod tests {
         let all = [(1, zones("z1")), (3, zones("z1")), (4, zones("z2"))];
         assert_eq!(selected(&all, "n1", Some("z1")), (vec![1, 3], vec![]));
         assert_eq!(selected(&all, "n3", Some("z2")), (vec![4], vec![]));
-        // A local endpoint that is hinted for another zone still serves `Local` traffic.
+        // An endpoint on this node still serves traffic under the `Local` policy, even if its topology hint names
+        // another zone.
         let cross_zone = [(1, zones("z1")), (2, zones("z2")), (4, zones("z2"))];
         assert_eq!(selected(&cross_zone, "n1", Some("z1")), (vec![1], vec![2]));
         for (node, zone) in [("n9", Some("z9")), ("n9", None)] {

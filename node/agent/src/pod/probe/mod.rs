@@ -46,8 +46,9 @@ impl Target<'_> {
                     SocketAddr::V4(_) => TcpSocket::new_v4()?,
                     SocketAddr::V6(_) => TcpSocket::new_v6()?,
                 };
-                // The node's packet rules rewrite the source address of a connection with this mark. The pod's
-                // interception rules do not redirect connections from that source address.
+                // Mark the connection so that it bypasses the mesh proxy. The node's packet rules rewrite the source
+                // address of a marked connection, and the pod's interception rules do not redirect connections from the
+                // rewritten address.
                 setsockopt(&socket, sockopt::Mark, &PROBE_MARK)?;
                 socket.connect(to).await
             }

@@ -11,8 +11,8 @@ use trireme_model::typed::Typed;
 use trireme_model::volumes::{attachment_name, status_name};
 use trireme_node_lifecycle::csi::may_mount;
 
-/// How long to wait for a volume to be attached, as in the kubelet. The controller continues to attach the volume after
-/// the timeout, so the pod's next mount attempt finds the result.
+/// How long to wait for a volume to be attached, as in the kubelet. After the timeout, the CSI controller continues to
+/// attach the volume, so the pod's next mount attempt may find the volume attached.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn name(request: &MountRequest<'_>) -> String {
@@ -48,7 +48,8 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
             Ok(reported) => reported.get(&volume_name).copied().unwrap_or_default(),
             Err(_) => return false,
         };
-        // Ignore Node versions older than `since`, which may list an attachment from an earlier use of the volume.
+        // Ignore versions of the Node object whose resource version is older than `since`. They may list an attachment
+        // from an earlier use of the volume.
         let is_attached = |node: &Node| version(node) >= since && may_mount(node, &volume_name);
         let attached = node.wait_for(|node| node.as_deref().is_some_and(is_attached));
         attached.await.is_ok()

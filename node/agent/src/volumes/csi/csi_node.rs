@@ -35,7 +35,8 @@ fn node_ids(infos: &DriverInfos) -> Option<String> {
     (!ids.is_empty()).then(|| json!(ids).to_string())
 }
 
-/// Returns the drivers' topology labels. A label that the node already has with another value is left unchanged.
+/// Returns the drivers' topology labels to add to the Node. If the Node already has one of these labels with a
+/// different value, the existing value is kept.
 fn labels(node: &Node, infos: &DriverInfos) -> Map<String, Value> {
     let old = node.metadata.labels.as_ref();
     let topologies = infos

@@ -25,7 +25,8 @@ pub(super) struct Capabilities {
     pub expands: bool,
     /// `VOLUME_MOUNT_GROUP`: the driver applies `fsGroup` itself.
     pub applies_fs_group: bool,
-    /// `SINGLE_NODE_MULTI_WRITER`: the driver distinguishes single-pod from single-node access.
+    /// `SINGLE_NODE_MULTI_WRITER`: the driver distinguishes between access by a single pod and access by several pods
+    /// on a single node.
     pub single_node_multi_writer: bool,
 }
 

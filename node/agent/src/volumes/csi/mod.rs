@@ -82,12 +82,13 @@ impl Drivers {
         }
     }
 
-    /// Returns `volumesInUse` for the next node status. The controller may detach any volume that this list omits. An
-    /// omitted volume therefore cannot be mounted until a later node status lists it.
+    /// Returns `volumesInUse` for the next node status. The attach/detach controller may detach any volume that this
+    /// list omits. A volume that was omitted therefore must not be mounted until a later node status lists the volume
+    /// again.
     pub fn in_use(&self, node: &Path) -> BTreeSet<String> {
         let mut used = BTreeSet::new();
-        // Compute the list while holding the watch channel's lock, so that a waiting mount never sees a volume as
-        // reported after it has been omitted from the list.
+        // Compute the list and update `reported` under the same lock. Otherwise, a mount that is waiting for its volume
+        // to be reported could find the volume in `reported` even though the new list omits the volume.
         self.reported.send_modify(|reported| {
             used = remote::in_use(node);
             reported.retain(|name, _| used.contains(name));
@@ -95,7 +96,8 @@ impl Drivers {
         used
     }
 
-    /// Records that the node status with these volumes was written at this resource version.
+    /// Records that a node status listing the volumes in `used` was written to the API server at resource version
+    /// `version`.
     pub fn reported(&self, used: BTreeSet<String>, version: u64) {
         self.reported.send_modify(|reported| {
             for name in used {
@@ -231,7 +233,8 @@ impl MountRequest<'_> {
             let applied = blocking(move || group.apply(&path)).await;
             applied.map_err(|error| format!("applyFSGroup failed: {error}"))?;
         }
-        // Once the step is `Mounted`, other pods rely on the volume being staged and skip staging.
+        // Set the step to `Mounted` only after staging has succeeded. Other pods treat a `Mounted` record as proof that
+        // the volume is staged, and skip staging.
         entry.set_step(Step::Mounted)
     }
 

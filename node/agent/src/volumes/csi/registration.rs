@@ -63,7 +63,7 @@ impl DriverRegistry {
     /// Publishes the drivers if they changed. `all_queried` is true if no registration is in progress.
     pub async fn publish(&mut self, manager: &VolumeManager, all_queried: bool) {
         // After an agent restart, wait until all registration sockets have been queried. Publishing earlier would
-        // remove drivers that are still running but have not been queried yet.
+        // remove from the CSINode object the drivers that are still running but have not been queried yet.
         let is_complete = self.published.is_some() || all_queried;
         let node = manager
             .context

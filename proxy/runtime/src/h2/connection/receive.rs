@@ -13,7 +13,8 @@ use crate::h2::stream::Lost;
 /// Maximum number of CONTINUATION frames in one header block. Even 60 KiB of headers needs fewer frames. The limit
 /// stops attacks that send a flood of empty CONTINUATION frames (CVE-2024-27316).
 const MAX_CONTINUATIONS: u32 = 16;
-/// Amount by which an encoded header block may exceed the decoded header size limit. Encoding normally shrinks fields.
+/// Number of bytes by which an HPACK-encoded header block may exceed the size limit for decoded headers. An encoded
+/// block is normally smaller than the decoded headers.
 const BLOCK_OVERHEAD_BYTES: usize = 16 * 1024;
 /// Maximum number of entries in one SETTINGS frame. Only eight settings are defined.
 const MAX_SETTINGS: usize = 64;
@@ -158,7 +159,8 @@ impl Connection {
         }
         stream.wake();
         if bytes > queued && !stream.discards_data {
-            // Padding is never read, so it counts as consumed at once.
+            // The stream handler never reads padding, so the padding bytes count as consumed immediately for flow
+            // control.
             self.consumed(stream_id, bytes - queued);
         }
         Ok(())

@@ -13,18 +13,18 @@ const MAX_INTEGER_OCTETS: usize = 5;
 const MAX_CACHED_LITERALS: usize = 8;
 const MAX_CACHED_LITERAL_BYTES: usize = 64;
 
-/// The reason that a block cannot be decoded. The dynamic tables are then out of sync, so the connection fails with
-/// COMPRESSION_ERROR.
+/// The reason that a header block cannot be decoded. After such an error, the dynamic tables of the two peers are out
+/// of sync, so the connection fails with COMPRESSION_ERROR.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum DecodeError {
     /// The block ends in the middle of a field.
-    #[error("the block ends within a field")]
+    #[error("the header block ends in the middle of a field")]
     Truncated,
     /// An integer is too large.
-    #[error("an integer is too large")]
+    #[error("an HPACK integer is too large")]
     Integer,
     /// An index is outside both tables.
-    #[error("a table index is out of range")]
+    #[error("an HPACK table index is out of range")]
     Index,
     /// A string is not valid Huffman code.
     #[error("a string has an invalid Huffman encoding")]
@@ -44,7 +44,8 @@ pub struct Decoder {
     /// Local upper limit for `max_bytes`.
     limit_bytes: usize,
     text: Vec<u8>,
-    /// Cache of the first literals of the previous block. Some servers repeat the same literals in every block.
+    /// A cache of the first few literal fields of the previous header block. The cache saves parsing when a server
+    /// repeats the same literals in every block, as some servers do.
     literals: Vec<Literal>,
 }
 
@@ -179,7 +180,8 @@ impl Decoder {
                 } else {
                     self.cached_literal(&mut block, 4, &mut literals)?
                 };
-                // An intermediary must also forward a never-indexed field as never-indexed (RFC 7541 §6.2.3).
+                // A field that arrives with the never-indexed flag must be forwarded with the same flag (RFC 7541
+                // §6.2.3).
                 if never_indexed && let Field::Header(_, value) = &mut entry.field {
                     value.set_sensitive(true);
                 }

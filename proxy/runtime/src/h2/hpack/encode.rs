@@ -11,7 +11,8 @@ use super::{FIELD_OVERHEAD_BYTES, STATIC, TABLE_BYTES, huffman};
 const SEEN_SLOTS: usize = 64;
 /// Number of fields per block whose table positions are remembered for the next block.
 const PREDICTED_FIELDS: usize = 32;
-/// Maximum length of a value that is added to the dynamic table. Just a few longer values would fill the table.
+/// Maximum length of a value that is added to the dynamic table. Longer values are not indexed, because a few of them
+/// would be enough to fill the table.
 const MAX_INDEXED_BYTES: usize = 512;
 
 #[derive(Debug)]
@@ -54,8 +55,8 @@ fn fold(hash: u64, octets: &[u8]) -> u64 {
         rest = after;
     }
     let last = match octets.last_chunk() {
-        // The last word overlaps bytes that were already hashed. Hashing those bytes twice is cheaper than copying the
-        // remainder.
+        // The last 8-byte word of the input overlaps bytes that were already hashed. Hashing those bytes twice is
+        // cheaper than copying the remaining bytes into a separate word.
         Some(word) => u64::from_le_bytes(*word),
         None => rest
             .iter()
@@ -65,8 +66,8 @@ fn fold(hash: u64, octets: &[u8]) -> u64 {
 }
 
 fn hash(name: &[u8], value: &[u8]) -> u32 {
-    // Use the upper half of the 64-bit hash, which depends on every byte. Set the lowest bit so that the result is
-    // never 0, which marks an empty slot.
+    // Use the upper half of the 64-bit hash, because that half depends on every input byte. The value 0 marks an empty
+    // slot, so set the lowest bit to keep the result from being 0.
     ((fold(fold(0, name), value) >> 32) as u32) | 1
 }
 
@@ -156,8 +157,8 @@ fn static_name(name: &[u8]) -> Option<usize> {
     Some(found)
 }
 
-/// Returns true if a field must not be indexed: short secrets, which could be guessed by probing the compression (RFC
-/// 7541 §7.1.3), and long values.
+/// Returns true if a field must not be added to the dynamic table. This applies to long values and to short secrets. An
+/// attacker could guess a short secret by observing how well guesses compress (RFC 7541 §7.1.3).
 fn skip_indexing(name: &[u8], value: &[u8]) -> bool {
     const SECRET_BYTES: usize = 20;
     match name {
@@ -321,9 +322,9 @@ impl Encoder {
     }
 }
 
-/// Encodes a literal that is not indexed. The literal is not Huffman-coded. Values that differ in every message are
-/// mostly random, so Huffman coding would save few bytes, and it would take several times as much CPU time on both
-/// sides.
+/// Encodes a field as a literal that is not added to the dynamic table. The literal is not Huffman-coded. Such fields
+/// typically differ in every message and are mostly random, so Huffman coding would save few bytes while taking several
+/// times as much CPU time for both peers.
 fn literal(
     out: &mut Vec<u8>,
     pattern: u8,

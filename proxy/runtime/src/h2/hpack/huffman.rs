@@ -30,7 +30,8 @@ struct Tables {
     /// Lookup table indexed by the next eight bits: the symbol and its code length, or length 0 if the code is longer
     /// than eight bits.
     short: [(u8, u8); 256],
-    /// For each code length: the first code, the number of codes, and their start index in `order`.
+    /// Three arrays that are indexed by code length. They hold the first code of that length, the number of codes of
+    /// that length, and the index in `order` at which those codes start.
     first: [u32; LONGEST + 1],
     count: [u32; LONGEST + 1],
     start: [u16; LONGEST + 1],

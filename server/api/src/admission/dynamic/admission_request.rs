@@ -1,5 +1,5 @@
-//! Builds the AdmissionRequest for a webhook or policy. The objects in the request are converted to the API version
-//! that the rules of the webhook or policy specify.
+//! Builds the AdmissionRequest for a webhook or policy. Each webhook or policy specifies an API version in its rules,
+//! and the objects in the request are converted to that version.
 
 use serde_json::{Value, json};
 use trireme_model::admission::{Constraints, Request};

@@ -23,8 +23,9 @@ use crate::storage::store::{self, Freshness, Store};
 
 /// Storage key prefix of webhook configurations, policies and bindings.
 const PREFIX: &str = "/registry/admissionregistration.k8s.io/";
-/// How long a write to an admission configuration object waits until the new configuration is in effect on this server.
-/// The wait is normally short, because the active `Table` lags behind the store by at most one watch event.
+/// Maximum time that a write to an admission configuration object waits for the new configuration to take effect on
+/// this server. The wait is normally short, because the active `Table` lags behind the store by at most one watch
+/// event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An admission policy. `Rules` holds the mutating or validating part.

@@ -23,8 +23,8 @@ const ESSENTIAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const SYSTEM_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A webhook is considered hung if a call to it takes at least this long and then fails.
 pub(super) const HANG_THRESHOLD: Duration = Duration::from_secs(1);
-/// How long a hung webhook is not called for writes by system components. Waiting for the webhook would keep
-/// controllers from their other work, and they retry failed writes later anyway.
+/// How long writes by system components skip the call to a webhook after that webhook has hung. Waiting for the webhook
+/// would keep controllers from their other work, and controllers retry failed writes later anyway.
 pub(super) const SKIP_AFTER_HANG: Duration = Duration::from_secs(10);
 
 /// Returns the effective timeout for calling a webhook whose configured timeout is `limit`.

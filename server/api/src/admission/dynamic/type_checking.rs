@@ -1,6 +1,6 @@
 //! Type-checks the expressions of a ValidatingAdmissionPolicy against the kinds that the policy matches, and writes the
-//! warnings to the policy's status. Kubernetes runs this check in a controller. Trireme runs it when the policy is
-//! written.
+//! warnings to the policy's status. Kubernetes runs this check in a controller, whereas Trireme runs the check when the
+//! policy is written.
 
 use serde_json::json;
 use trireme_model::admission::check_types;

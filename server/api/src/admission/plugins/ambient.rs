@@ -15,7 +15,8 @@ use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::{Store, Stored};
 
-/// Prefixes of annotations that only sidecar injection or sidecar traffic interception reads.
+/// Prefixes of the annotations that only affect pods with a sidecar. These annotations configure sidecar injection or
+/// the sidecar's traffic interception.
 const SIDECAR_ANNOTATIONS: [&str; 5] = [
     "sidecar.istio.io/",
     "traffic.sidecar.istio.io/",
@@ -35,8 +36,8 @@ const WAYPOINT_LABELS: [&str; 4] = [
 const PROXY_PORTS: [u64; 6] = [15000, 15001, 15006, 15020, 15021, 15090];
 /// DestinationRule TLS fields that contain a file path.
 const FILE_FIELDS: [&str; 4] = ["caCertificates", "caCrl", "clientCertificate", "privateKey"];
-/// The values that refer to the system CA bundle. That bundle is the only file that TLS settings can use with the node
-/// proxy.
+/// The file field values that refer to the system CA bundle. With the node proxy, the system CA bundle is the only file
+/// that a DestinationRule's TLS settings can refer to.
 const SYSTEM_CA_PATHS: [&str; 2] = ["system", "/etc/ssl/certs/ca-certificates.crt"];
 /// Maximum number of pods checked when a namespace is labelled for ambient mode. `MAX_POD_WARNINGS` limits the warnings
 /// returned.
@@ -168,8 +169,8 @@ fn waypoint_warnings(path: &str, object: &Value) -> impl Iterator<Item = String>
         .filter(|it| meta::label(object, it).is_some());
     present.map(move |label| {
         format!(
-            "{path}metadata.labels[{label}]: has no effect; there are no waypoints, the node proxy applies routes \
-             and HTTP policies itself"
+            "{path}metadata.labels[{label}]: has no effect; waypoint proxies are not used because the node proxy \
+             applies routes and HTTP policies itself"
         )
     })
 }
@@ -292,7 +293,8 @@ fn destination_rule_warnings(store: &Store, rule: &Value) -> Result<Vec<String>,
         let namespace = Stored::new(kv).value()?;
         if is_ambient(&meta::labels(&namespace)) {
             return Ok(vec![format!(
-                "{}: file paths require a sidecar; ambient pods, such as those in namespace {}, cannot connect with this rule",
+                "{}: file paths require a sidecar; ambient pods, such as those in namespace {}, cannot connect to \
+                 hosts that use this DestinationRule",
                 fields.join(", "),
                 meta::name(&namespace)
             )]);

@@ -20,9 +20,9 @@ use crate::admission::review::Review;
 use crate::request::clock;
 
 const LEDGER_PREFIX: &str = "/registry/ranges/devicepools/";
-/// Number of ledger entries. Each device pool is assigned to an entry by hash. Entries are never deleted, so a fixed
-/// number of entries keeps the storage bounded however many pools are created and removed. Even in the largest cluster,
-/// each entry covers only a few pools.
+/// Number of entries in the ledger that records device allocations. Each device pool is assigned to an entry by hash.
+/// Entries are never deleted, so their number is fixed. This keeps storage use bounded, no matter how many pools are
+/// created and removed. Even in the largest cluster, each entry covers only a few pools.
 const LEDGER_SHARDS: u16 = 1024;
 
 pub(super) struct DeviceAllocation;
@@ -114,8 +114,8 @@ fn ledger_keys(claim: &Value) -> BTreeSet<String> {
         .collect()
 }
 
-/// Adds the ResourceClaim to a ledger entry, and removes the claims that have released their devices from that entry.
-/// Returns a conflict if a device is already allocated.
+/// Adds the ResourceClaim to an entry of the device allocation ledger. Also removes from that entry any claims that
+/// have released their devices. Returns a conflict error if a device is already allocated.
 fn record_allocation(review: &mut Review<'_>, ledger_key: String) -> Result<(), Status> {
     let store = &review.context().store;
     let (revision, ledger) = match store.read(&ledger_key)? {

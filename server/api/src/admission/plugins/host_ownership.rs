@@ -2,8 +2,8 @@
 //! host ownership settings.
 //!
 //! Admission does not reject a claim for a host that another namespace owns. Instead, the proxy configuration generator
-//! (`trireme-mesh`) enforces ownership. Unlike admission, the generator also covers concurrent writes and existing
-//! objects.
+//! (`trireme-mesh`) enforces ownership. Unlike admission, the generator can also enforce ownership between concurrent
+//! writes and for objects that already exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ impl BuiltinPlugin for HostClaims {
         }) {
             let desired = claims(review.kind(), new).ok_or_else(|| {
                 let message =
-                    format!("it has more than {MAX_CLAIMS} host and gateway combinations; split it into several objects");
+                    format!("the object has more than {MAX_CLAIMS} host and gateway combinations; split it into several objects");
                 Status::forbidden(review.kind(), review.name(), &message)
             })?;
             let before = old.and_then(|it| claims(review.kind(), it));
@@ -95,8 +95,9 @@ fn set_claims(object: &mut Value, value: Option<&str>) {
     }
 }
 
-/// Returns the revisions at which other objects in the namespace first made the `added` claims. The written object
-/// inherits these revisions, so that a namespace can replace one object with another without losing its hosts.
+/// Returns the revisions at which other objects in the namespace first claimed the hosts in `added`. The written object
+/// inherits these revisions, so that a namespace can replace one object with another without losing ownership of its
+/// hosts.
 ///
 /// An earlier claim counts only if it has the same effect as the new claim, or belongs to an Ingress that the built-in
 /// gateway serves. Without this restriction, a namespace could use an old claim that was never in effect to take over a

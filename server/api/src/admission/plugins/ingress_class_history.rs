@@ -1,5 +1,5 @@
-//! Keeps a record of each IngressClass that belonged to another ingress controller and was then changed or deleted. The
-//! record prevents the built-in gateway from adopting the Ingresses of that class. It is committed in the same
+//! Records each IngressClass of a third-party ingress controller when the class is changed or deleted. The record
+//! prevents the built-in gateway from adopting the Ingresses of that class. The record is committed in the same
 //! transaction as the change to the IngressClass, so no server sees the change without the record.
 
 use trireme_model::ingress::CONTROLLER;
@@ -17,8 +17,9 @@ use crate::admission::review::Review;
 use crate::request::clock;
 use crate::storage::store::{Store, Stored};
 
-/// Maximum number of recorded former IngressClasses. The record is stored in an annotation. An entry takes at most 600
-/// bytes, and an object's annotations are limited to 256 KiB in total.
+/// Maximum number of changed or deleted IngressClasses that are recorded. The limit is needed because the record is
+/// stored in an annotation. An entry takes at most 600 bytes, and an object's annotations are limited to 256 KiB in
+/// total.
 const MAX_FORMER_CLASSES: usize = 256;
 
 pub(super) struct FormerIngressClasses;
@@ -73,8 +74,9 @@ impl BuiltinPlugin for FormerIngressClasses {
         }
         if former.len() > MAX_FORMER_CLASSES.max(before.len()) {
             let message = format!(
-                "{MAX_FORMER_CLASSES} former classes are recorded already: remove those that no Ingress references \
-                 from annotation {FORMER_CLASSES_ANNOTATION} of Namespace {SETTINGS_NAMESPACE}"
+                "the limit of {MAX_FORMER_CLASSES} recorded former IngressClasses is reached: edit annotation \
+                 {FORMER_CLASSES_ANNOTATION} of Namespace {SETTINGS_NAMESPACE} and remove the classes that no \
+                 Ingress references"
             );
             return Err(Status::forbidden(INGRESS_CLASS, review.name(), &message));
         }

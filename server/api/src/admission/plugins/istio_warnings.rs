@@ -26,7 +26,8 @@ const MESH: &str = "mesh";
 /// milliseconds. If a cluster has more objects, problems are only reported in status conditions.
 const MAX_SCANNED_OBJECTS: usize = 2000;
 
-/// Emits the kind's validation warnings and, for Istio resources, warnings about their references.
+/// The plugin that emits the validation warnings for the written object's kind. For Istio resources, the plugin also
+/// warns about problems with their references, such as a host or gateway that does not exist.
 pub(super) struct Warnings;
 
 impl BuiltinPlugin for Warnings {
@@ -263,8 +264,8 @@ impl Lookup<'_> {
         self.scan(kind, label.unwrap_or(host)).unwrap_or_default()
     }
 
-    /// Returns the objects of a kind whose JSON contains `needle`. The text search avoids parsing all other objects.
-    /// Returns `None` if there are too many objects or the read fails.
+    /// Returns the objects of a kind whose JSON contains `needle`. Searching the raw JSON first avoids parsing the
+    /// objects that do not contain `needle`. Returns `None` if there are too many objects or the read fails.
     fn scan<S: Default + DeserializeOwned>(
         &self,
         kind: &Kind,

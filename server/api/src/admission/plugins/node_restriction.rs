@@ -156,8 +156,9 @@ fn taints(node: &Value) -> Option<&Value> {
     node.get("spec")?.get("taints")
 }
 
-/// Checks that a pod that a node creates is the mirror pod of one of the node's static pods, and that the pod
-/// references no objects that would widen the node's access.
+/// Checks a pod that a node wants to create. The pod must be the mirror pod of one of the node's static pods. The pod
+/// also must not reference objects that the node would gain access to through the pod, such as service accounts or
+/// Secrets.
 fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
     if !mirror_pod::is_mirror(pod) {
         return Err(format!(

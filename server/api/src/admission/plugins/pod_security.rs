@@ -98,8 +98,8 @@ fn template(object: &Value) -> Option<Subject<'_>> {
     })
 }
 
-/// Returns the container names and images. Of a pod's mutable fields, only these require a new Pod Security check when
-/// they change.
+/// Returns the names and images of a pod's containers. Among the mutable fields of a pod, these are the only fields
+/// whose change requires a new Pod Security check.
 fn images(pod: &Value) -> Vec<(&Value, &Value)> {
     ["initContainers", "containers", "ephemeralContainers"]
         .into_iter()
@@ -164,8 +164,8 @@ fn existing_pod_warnings(review: &Review<'_>, standard: Standard) -> Result<Vec<
             .map(|one| one.reason)
             .collect();
         if !reasons.is_empty() {
-            // Group the pods by their set of reasons. Pods are listed in name order, so each group is reported under
-            // the name of its alphabetically first pod.
+            // Group the pods that violate the standard for the same reasons. Each group is reported under the name of
+            // its first pod, which is the alphabetically first because pods are listed in name order.
             let first = || (meta::name(&pod).to_owned(), 0);
             found.entry(reasons.join(", ")).or_insert_with(first).1 += 1;
         }

@@ -1,5 +1,5 @@
-//! RBAC privilege escalation prevention: a user may write a role or binding only if they already hold every permission
-//! that it grants, or have the `escalate` or `bind` verb.
+//! RBAC privilege escalation prevention. A user may write a role or binding only if the user already holds every
+//! permission that the role or binding grants, or is authorized for the `escalate` or `bind` verb.
 
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
@@ -64,8 +64,8 @@ fn check(
         ) {
             return Ok(());
         }
-        // An aggregation rule can pull in arbitrary rules from other ClusterRoles, so a user without the `escalate`
-        // verb must hold all permissions to write one.
+        // An aggregation rule can pull in arbitrary rules from other ClusterRoles. A user without the `escalate` verb
+        // must therefore hold all permissions to write a ClusterRole that has an aggregation rule.
         if aggregates(object)
             && !covered(
                 &authorizer.policy().rules_of(identity, None),

@@ -20,9 +20,9 @@ use crate::storage::store::Stored;
 
 pub(super) struct ResourceQuota;
 
-/// Recomputes `status.used` whenever a quota's status is written. The quota controller computes the usage from its
-/// cache, which may lack recently created objects. This server's store, in contrast, contains every object up to the
-/// quota's own revision.
+/// Recomputes `status.used` from this server's store whenever a quota's status is written. The value that the quota
+/// controller sends is not reliable, because the controller's cache may lack recently created objects. The store, in
+/// contrast, contains every object that was written up to the revision of the ResourceQuota.
 pub(super) struct Recount;
 
 impl BuiltinPlugin for ResourceQuota {

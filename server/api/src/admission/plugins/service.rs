@@ -151,8 +151,8 @@ fn allocate(review: &mut Review<'_>, old_keys: &BTreeSet<String>) -> Result<(), 
     }
 }
 
-/// Reserves a load balancer IP. Returns a conflict if another Service holds the IP. The load balancer controller may
-/// have picked the IP based on a stale cache, and the conflict makes it pick again.
+/// Reserves a load balancer IP. Returns a conflict error if another Service holds the IP. The load balancer controller
+/// may have picked the IP based on a stale cache, and the error makes the controller pick another IP.
 fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Result<(), Status> {
     let store = &review.context().store;
     let Some(allocation) = store.read(key)? else {
@@ -166,8 +166,8 @@ fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Re
         let message = format!("{address} is already allocated to service {namespace}/{name}");
         return Err(Status::conflict(SERVICE, review.name(), &message));
     }
-    // The allocation key is stale, so overwrite it. A server that runs an older release without address pools deleted
-    // the previous Service without releasing the key.
+    // The allocation key is stale, so overwrite it. A key becomes stale if its Service is deleted through a server of
+    // an older release. Releases without address pools do not release the key.
     review.require_revision(key.to_owned(), allocation.mod_revision);
     review.txn.success.push(Operation::Put {
         key: key.to_owned().into(),
@@ -263,8 +263,8 @@ fn keys(service: &Value) -> BTreeSet<String> {
     keys
 }
 
-/// When the Service type changes, clears the allocations that the new type does not use, unless the user changed them
-/// explicitly.
+/// When the Service type changes, clears the allocated fields, such as ClusterIPs and node ports, that the new type
+/// does not use. A field is kept if the user changed it explicitly.
 fn drop_fields_unused_by_type(old: &Value, new: &mut Value) {
     if service_type(new) == "ExternalName" && service_type(old) != "ExternalName" {
         let unchanged = cluster_ip_of(new).is_empty() || cluster_ip_of(new) == cluster_ip_of(old);

@@ -1,8 +1,8 @@
 //! Admission warnings for Services whose selector or target ports match no workload.
 //!
 //! Manifests often list a Service before its pods, so it is normal for a new Service to select nothing. Such a Service
-//! gets a warning only if the namespace has a workload with ports that no Service selects, which suggests a wrong
-//! selector. Problems that persist are reported by the Service's condition and events.
+//! gets a warning only if the namespace has a workload that declares ports but is not selected by any Service, which
+//! suggests a wrong selector. Problems that persist are reported by the Service's condition and events.
 
 use std::collections::BTreeMap;
 
@@ -125,7 +125,7 @@ impl Lookup<'_> {
                 );
                 let owners = object["metadata"]["ownerReferences"].as_array();
                 // Skip a workload that has an owner, such as a Deployment's ReplicaSet, because the owner's pod
-                // template already represents it.
+                // template already describes the same pods.
                 let is_owned = *kind != *POD && owners.is_some_and(|all| !all.is_empty());
                 if is_finished || is_owned {
                     continue;

@@ -312,8 +312,8 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             pod_annotations.insert(format!("{PROMETHEUS}{name}"), value.into());
         }
     }
-    // Set the canonical service name. A service may have one Deployment per version, and metrics group all of them
-    // under this name.
+    // Set the canonical service name. A service may have one Deployment per version, and Istio's metrics group all of
+    // these Deployments under the canonical name.
     let first_of = |names: &[&str]| {
         names
             .iter()
@@ -348,8 +348,8 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
     Ok(())
 }
 
-/// Returns the name and API path of the pod's workload. The workload is the Deployment if the pod belongs to a
-/// Deployment's ReplicaSet, otherwise the pod's controller, or the pod itself if it has no controller.
+/// Returns the name and API path of the pod's workload. If the pod belongs to a Deployment's ReplicaSet, the workload
+/// is the Deployment. Otherwise, the workload is the pod's controller or, if the pod has no controller, the pod itself.
 fn workload(pod: &Value) -> (String, String) {
     let namespace = meta::namespace(pod);
     let owner = pod["metadata"]["ownerReferences"]

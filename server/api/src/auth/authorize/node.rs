@@ -27,7 +27,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
     match (request.group, request.resource, request.subresource) {
         // A node builds its routes from the addresses and pod CIDRs of the other nodes.
         ("", "nodes", "") if reads => true,
-        // The name is only in the request body, so NodeRestriction admission checks it.
+        // In a create request, the Node's name is only in the request body, which the authorizer does not see.
+        // NodeRestriction admission checks the name instead.
         ("", "nodes", "") if request.verb == "create" => true,
         ("", "nodes", "" | "status") => writes && request.name == node,
         ("", "services" | "endpoints", "") | ("discovery.k8s.io", "endpointslices", "") => reads,
@@ -41,8 +42,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
             }
             _ => false,
         },
-        // Nodes enforce NetworkPolicies. They can list all pods and namespaces only while a policy selects peers by
-        // label.
+        // Nodes enforce NetworkPolicies, so they may read them. Nodes may also list all pods and namespaces, but only
+        // while some NetworkPolicy selects peers by label.
         ("networking.k8s.io", "networkpolicies", "") => reads,
         ("", "namespaces", "") => {
             // Nodes can always list the namespaces that are labelled for the mesh's ambient mode.
@@ -63,7 +64,7 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
                     || request.name == node && (writes || matches!(request.verb, "get" | "delete")))
         }
         ("node.k8s.io", "runtimeclasses", "") => reads,
-        // Needed for L2 announcement of LoadBalancer IPs.
+        // Nodes need these objects to announce LoadBalancer IPs in L2 mode.
         ("metallb.io", "ipaddresspools" | "l2advertisements", "") => reads,
         ("", "secrets", "") => {
             reads
@@ -122,7 +123,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
                 .is_some_and(|selector| selector.exact("spec.nodeName") == Some(node)),
             _ => false,
         },
-        // The node agent delegates authentication and authorization of its own API.
+        // The node agent uses these reviews to delegate the authentication and authorization of its own API to the API
+        // server.
         ("authentication.k8s.io", "tokenreviews", "")
         | ("authorization.k8s.io", "subjectaccessreviews", "") => request.verb == "create",
         _ => false,

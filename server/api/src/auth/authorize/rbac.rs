@@ -158,8 +158,8 @@ impl Policy {
         }
     }
 
-    /// Calls `visit` for each rule that applies to the identity, passing the rule and a function that formats the
-    /// reason for allowing the request. Stops when `visit` returns true.
+    /// Calls `visit` for each rule that applies to the identity, and stops when `visit` returns true. `visit` receives
+    /// the rule, and a function that formats the reason to report if the rule allows the request.
     fn visit(
         &self,
         identity: &Identity,

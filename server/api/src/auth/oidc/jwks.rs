@@ -12,7 +12,7 @@ use super::discovery;
 
 /// Interval between refreshes, which bounds how long a revoked key stays trusted.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
-/// Minimum interval between fetches, regardless of the key IDs in tokens.
+/// Minimum interval between two fetches of the JWKS, even if tokens with unknown key IDs keep arriving.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum backoff after a failed fetch.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);

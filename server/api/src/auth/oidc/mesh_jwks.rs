@@ -1,5 +1,5 @@
-//! Fetches the JWKS of the issuers that mesh policies reference. Policy authors choose the URL, so loopback and
-//! link-local addresses are blocked to prevent SSRF, as they are for Service endpoints.
+//! Fetches the JWKS of the issuers that mesh policies reference. The author of a policy chooses the JWKS URL. To
+//! prevent SSRF, loopback and link-local addresses are blocked, just as they are blocked for Service endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ impl MeshJwksClient {
                 .map_err(|error| format!("lookup {host}: {error}"))?
                 .collect();
             let mut failure = format!(
-                "{host} resolves to a loopback or link-local address, from which keys are not fetched"
+                "refusing to fetch the JWKS: {host} resolves to a loopback or link-local address"
             );
             for address in found {
                 if is_local_address(address.ip()) {

@@ -50,9 +50,9 @@ fn ingress() -> Value {
     })
 }
 
-/// Returns the default GatewayClasses. Like the other classes, they are created only once. A user may delete the class
-/// `istio` so that Istio's own controller can use that name, and recreating the class would then adopt that
-/// controller's Gateways.
+/// Returns the default GatewayClasses. Like the other default classes, they are created only once. A user may delete
+/// the class `istio` so that Istio's own controller can use that name. If Trireme then recreated the class, Trireme
+/// would take over the Gateways of Istio's controller.
 fn gateways() -> [Value; 2] {
     let classes = [
         ("trireme", "Served by the cluster's ingress gateway"),
@@ -92,8 +92,8 @@ async fn create_once(
         let Some(mut object) = namespace.filter(|it| meta::annotation(it, marker).is_none()) else {
             return Ok(());
         };
-        // Write the annotation last, so that a crash before that point causes both the class creation and the
-        // annotation to be retried.
+        // Write the marker annotation only after the classes have been created. If the server crashes in between, the
+        // missing annotation causes both steps to be retried.
         for class in classes {
             ensure_object(caller, kind, class.clone()).await?;
         }

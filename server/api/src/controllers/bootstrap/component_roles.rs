@@ -1,5 +1,6 @@
 //! The default ClusterRoles of Kubernetes 1.36 for cluster components and common add-ons. Third-party components
-//! reference them by name. The per-controller roles are omitted, because controllers do not use service accounts here.
+//! reference these roles by name. The per-controller roles are omitted, because Trireme's controllers do not use
+//! service accounts.
 
 use serde_json::{Value, json};
 

@@ -1,5 +1,5 @@
-//! RBAC reconciliation: built-in roles that an older release created may lack newer rules. Each time a leader starts,
-//! it adds the missing rules.
+//! RBAC reconciliation: built-in roles that an older release created may lack newer rules. Each time a server becomes
+//! the leader, the server adds the missing rules.
 //!
 //! As in Kubernetes, rules are never removed, and a role is skipped unless its
 //! `rbac.authorization.kubernetes.io/autoupdate` annotation is `true`.

@@ -81,8 +81,8 @@ fn merge_rules(lists: [Vec<Value>; 2]) -> Vec<Value> {
     rules
 }
 
-/// Returns one rule per API group. The rule covers the resources that `resources_of` selects from the grants of each
-/// kind in the group.
+/// Returns one RBAC rule per API group, which allows `verbs`. For each kind in the group, `resources_of` receives the
+/// kind's `Grants` and returns the resources that the rule must cover.
 fn rules_per_group(
     verbs: &[&str],
     resources_of: impl Fn(&Grants) -> &'static [&'static str],

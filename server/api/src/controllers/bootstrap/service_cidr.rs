@@ -28,8 +28,8 @@ pub(super) async fn ensure(
     }
     object["spec"] = json!({"cidrs": ranges});
     let written = super::put(caller, SERVICE_CIDR, object).await;
-    // Only log a failed write. Controllers wait for bootstrap to finish, so a user's admission policy or webhook must
-    // not be able to block bootstrap.
+    // If the write fails, log the error but do not return it. Controllers wait for bootstrap to finish, so a user's
+    // admission policy or webhook must not be able to block bootstrap by rejecting this write.
     written.or_else(|error| {
         tracing::warn!(%error, "failed to write the default ServiceCIDR; the next leader will retry");
         Ok(())

@@ -1,8 +1,8 @@
 //! `trireme.v1.Members`: streams the member list and this server's quorum status to clients.
 //!
 //! The member list is sent only after a linearizable read, so a stale or isolated server never reports a member list.
-//! While any stream is open, a single shared monitor repeats that read. An idle stream has no timer of its own and
-//! sends nothing.
+//! While any stream is open, one background task, the monitor, repeats the linearizable read on behalf of all streams.
+//! An idle stream has no timer of its own and sends nothing.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -19,8 +19,8 @@ use trireme_raft::Replica;
 
 /// Interval between quorum checks. A check costs one Raft heartbeat round.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout of a quorum check. It is longer than a leader election, but short enough that a node still has most of its
-/// 10 s lease left to fail over to another server.
+/// Timeout of a quorum check. The timeout is longer than a leader election. It is still short enough that, when a check
+/// times out, a node has most of its 10 s heartbeat lease left to fail over to another server.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Service {
@@ -86,7 +86,7 @@ struct Subscription {
 }
 
 impl Subscription {
-    /// Returns the next list that differs from the one sent last.
+    /// Returns the next member list that differs from the list that this stream sent last.
     async fn next(&mut self) -> Option<MemberList> {
         loop {
             if self.sent.is_some() {
@@ -94,17 +94,17 @@ impl Subscription {
                 if is_unchanged {
                     self.latest.changed().await.ok()?;
                 } else {
-                    // The monitor's list differs from the list that this stream sent last. The monitor may never
-                    // observe the state that the stream sent, so wait for the monitor's next change only for a limited
-                    // time.
+                    // The monitor's list differs from the list that this stream sent last, and either list may be the
+                    // older. The monitor may never publish the list that the stream sent, so wait for the monitor's
+                    // next update only for a limited time.
                     let _ = tokio::time::timeout(CHECK_INTERVAL, self.latest.changed()).await;
                 }
             }
             let has_quorum = self.latest.borrow().as_ref().map(|list| list.has_quorum);
             let list = match has_quorum {
                 Some(false) => MemberList::default(),
-                // Check again instead of using the monitor's list, which may be older than a list that the client has
-                // already received from another server. Concurrent checks share one linearizable read.
+                // Run a new check instead of using the monitor's list. The monitor's list may be older than a list that
+                // the client has already received from another server. Concurrent checks share one linearizable read.
                 _ => check(&self.replica).await,
             };
             if self.sent.as_ref() != Some(&list) {

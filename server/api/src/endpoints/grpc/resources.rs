@@ -376,8 +376,8 @@ async fn create(call: &mut Call, request: v1::CreateRequest) -> Result<v1::Objec
     let target = call
         .target(&request.resource, &request.namespace, &request.name)
         .await?;
-    // Authorize a create without the object's name, except on a subresource. This matches REST, where the path of a
-    // create request contains a name only for a subresource.
+    // When authorizing a create, omit the object's name unless the request is for a subresource. This matches REST,
+    // where the path of a create request contains a name only for a subresource.
     let mut collection = target.clone();
     if target.subresource_name().is_empty() && !target.kind.is_virtual() {
         collection.name.clear();
@@ -632,7 +632,7 @@ impl Resources for Service {
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, GrpcStatus> {
         let (mut call, request) = self.call("watch", request);
-        // A watch holds its seats only during initialization.
+        // A watch holds its API Priority and Fairness seats only during initialization.
         let arrival = match request.resource_version.as_str() {
             "" => call.enqueue_list(&request.resource, &request.namespace, 0),
             _ => call.enqueue(&request.resource, &request.namespace),

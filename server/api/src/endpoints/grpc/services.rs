@@ -1,4 +1,5 @@
-//! Routes gRPC requests to services by name. tonic's own router would pull in a web framework.
+//! Routes gRPC requests to services by name. tonic's own router is not used, because it would add a web framework as a
+//! dependency.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use crate::request::route::Target;
 
-/// Maximum number of annotations per request, which keeps the log line of a collection request readable.
+/// Maximum number of audit annotations per request. A request for a collection can add annotations for many objects,
+/// and the limit keeps its log line readable.
 const MAX_ANNOTATIONS: usize = 100;
 
 /// Audit annotations by key.

@@ -134,8 +134,9 @@ impl Entry {
         Some(entry)
     }
 
-    /// Records the authorizer's reason if the request is allowed. A denial is not recorded here but derived from the
-    /// response code, which also covers denials by later checks, such as the checks on requests from nodes.
+    /// If the request is allowed, records the authorizer's reason. Denials are not recorded here. They are derived
+    /// later from the response code, so that the audit event also reflects denials by later checks, such as the checks
+    /// on requests from nodes.
     fn authorize(&mut self, auditor: &Auditor, origin: &Origin<'_>, info: &RequestInfo<'_>) {
         let identity = origin.impersonated.unwrap_or(origin.user);
         let decision = auditor.authorizer.decide(identity, &info.attributes());

@@ -129,7 +129,8 @@ pub(crate) fn begin(
     let info = RequestInfo::parse(request, &segments);
     let mut entry = entry(auditor, original_user, identity, request, &info)?;
     if !request.body().is_empty() && !info.resource.is_empty() && !info.is_long_running() {
-        // Patches have their own media types, so fall back to YAML, which also covers JSON.
+        // Decoding by media type fails for patches, which have their own media types. In that case, parse the body as
+        // YAML, which also accepts JSON.
         let decoded = body::decode(request.headers(), request.body())
             .or_else(|_| body::decode_yaml(request.body()));
         if let Ok(decoded) = decoded {
@@ -195,8 +196,9 @@ impl Entry {
         let code = response.status().as_u16();
         let is_streaming = response.body().size_hint().exact().is_none();
         let is_upgrade = code == 101;
-        // Streamed responses without Content-Length are treated as long-running. The header is checked because every
-        // response from an extension API server is streamed, even a short one.
+        // A streamed response counts as long-running only if it has no `Content-Length` header. Streaming alone is not
+        // a sufficient criterion, because every response from an extension API server is streamed, even a short
+        // response.
         if is_streaming && !response.headers().contains_key(header::CONTENT_LENGTH) || is_upgrade {
             self.started(code);
         }

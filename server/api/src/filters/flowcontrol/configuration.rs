@@ -9,8 +9,8 @@ use trireme_model::kinds::FLOW_SCHEMA;
 use trireme_model::{flowcontrol, meta};
 use trireme_state::KeyValue;
 
-/// Builds the configuration from the stored objects. Uses the bootstrap defaults if there are none yet, and adds the
-/// mandatory `exempt` and `catch-all` objects if they are missing.
+/// Builds the configuration from the stored FlowSchemas and PriorityLevelConfigurations. Uses the bootstrap defaults if
+/// no objects are stored yet, and adds the mandatory `exempt` and `catch-all` objects if they are missing.
 pub(super) fn configuration(kvs: &[KeyValue]) -> Configuration {
     let read = kvs.iter().map(|kv| serde_json::from_slice(&kv.value));
     let mut objects: Vec<Value> = read.filter_map(Result::ok).collect();

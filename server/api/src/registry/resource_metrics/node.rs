@@ -13,11 +13,13 @@ use trireme_model::status::Status;
 use crate::egress::Egress;
 use crate::egress::node_client::{self, NodeClient};
 
-/// Measurement window when there is no recent sample. A shorter window would be dominated by bursts of CPU usage.
+/// Time between the two samples that are taken when there is no recent sample to use as a baseline. A shorter window
+/// would be dominated by bursts of CPU usage.
 const FIRST_WINDOW: Duration = Duration::from_secs(2);
 /// Minimum window for computing a CPU rate.
 const MIN_WINDOW: SignedDuration = SignedDuration::from_secs(1);
-/// Maximum size of a node's summary. 110 pods with ten containers each need about half a megabyte.
+/// Maximum size of a node's `/stats/summary` response. For a node with 110 pods of ten containers each, the response is
+/// about half a megabyte.
 const MAX_SUMMARY_BYTES: usize = 8 << 20;
 
 /// One sample of the counters of a node or container.

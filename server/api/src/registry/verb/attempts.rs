@@ -38,8 +38,9 @@ impl Attempts {
         Ok(())
     }
 
-    /// Prepares the next attempt after the previous attempt halted, either by waiting for this server to catch up or by
-    /// calling an external admission plugin. An error is the final result of the request.
+    /// Prepares the next attempt after the previous attempt halted. Depending on `halt`, this method waits for this
+    /// server to catch up or calls an external admission plugin. If it returns an error, the request fails with that
+    /// error and is not retried.
     pub async fn resume(&mut self, write: &Write<'_>, halt: Halt) -> Result<(), Status> {
         match halt {
             Halt::Rejected(status) if self.fresh => Err(status),

@@ -146,8 +146,8 @@ pub(crate) async fn create_checked(
                 conversion::document(&caller.registry.egress, &target.kind, stored).await?,
             ));
         }
-        // This server has already applied the write that made the transaction fail, so a local read shows whether the
-        // name is taken.
+        // The transaction failed because of a conflicting write. This server has already applied that write, so a local
+        // read shows whether the name is taken.
         if store.read(&target.key())?.is_some() {
             if !generated {
                 return Err(Status::already_exists(&target.kind, &target.name));

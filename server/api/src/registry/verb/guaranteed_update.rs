@@ -52,7 +52,8 @@ pub(crate) async fn guaranteed_update(
     let content_only = write.target.subresource_name() == "binding";
     let key = write.target.key();
     let mut attempts = Attempts::begin(write.context).await?;
-    // Cache the last conversion, so that the webhook is called once per revision.
+    // Cache the last converted object, so that retries call the conversion webhook only once per revision of the
+    // object.
     let mut last_converted: Option<(Revision, Value)> = None;
     loop {
         let decided = match store.read(&key)? {
@@ -89,7 +90,8 @@ pub(crate) async fn guaranteed_update(
             }
         };
         let (stored, proposal, feedback) = match decided {
-            // Like a rejection, a no-op may be based on stale state, so catch up and check again.
+            // The write appears to change nothing, but this server may have read a stale object. As for a rejected
+            // write, catch up with the leader and try again.
             Ok((_, Proposal::Unchanged, _)) if !attempts.fresh => {
                 attempts.refresh(store).await?;
                 continue;

@@ -153,7 +153,9 @@ impl Continue {
             )));
         }
         if !token.start.starts_with(prefix) {
-            return Err(bad_request("it belongs to another collection"));
+            return Err(bad_request(
+                "the token was issued for another resource collection",
+            ));
         }
         Ok(token)
     }
@@ -193,7 +195,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
     // Counts all objects read, including those that the selectors filter out.
     let (mut scanned, mut scanned_bytes) = (0, 0);
     let selects_everything = request.selection.is_everything();
-    // With selectors, the remaining count is unknown without reading the rest.
+    // With selectors, the number of remaining matches cannot be known without reading the rest of the collection.
     let counted = selects_everything && request.limit_bytes == 0;
     loop {
         let page_remaining = if request.limit == 0 {

@@ -31,8 +31,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between bookmarks on an idle watch. With kube-apiserver's interval of one minute, the revision of a
 /// client's last bookmark could be compacted before the client resumes from it. A bookmark costs only about 200 bytes.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval at which an idle watch checks that this server still has contact with the quorum. It must be longer than
-/// the interval of the replica's progress reports, because each check restarts the wait for the next report.
+/// Interval at which an idle watch checks that this server still has contact with the quorum. Each check restarts the
+/// watch's wait for the replica's next progress report, so this interval must be longer than the interval between
+/// progress reports.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of items per batch, which bounds the memory used by a large initial list.
 const MAX_BATCH: usize = 256;

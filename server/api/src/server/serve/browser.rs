@@ -1,5 +1,6 @@
-//! Protections for browser clients. Browsers present their client certificate on cross-site requests (CSRF), run
-//! proxied pod content with this server's origin, and cannot set headers on a WebSocket.
+//! Protections for browser clients. Browsers need special handling for three reasons. They present their client
+//! certificate on cross-site requests, which enables CSRF. They run content that is proxied from a pod with this
+//! server's origin. And they cannot set headers, such as `Authorization`, on a WebSocket.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

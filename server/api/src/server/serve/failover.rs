@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::request::respond::Body;
 
-/// A connection is closed after a 503 response only if it is at least this old. This limits the rate of TLS handshakes
-/// in a cluster without quorum.
+/// A connection is closed after a 503 response only if the connection is at least this old. Each close makes the client
+/// reconnect, so the minimum age limits the rate of TLS handshakes in a cluster without quorum.
 const MIN_CONNECTION_AGE: Duration = Duration::from_secs(10);
 /// How often an xDS stream checks for contact with the quorum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -144,7 +144,7 @@ impl Bounds {
         let mut next = Vec::new();
         for placement in placements {
             match (alive(&placement.outdated), alive(&placement.updated)) {
-                // The pod is terminating, and a replacement will follow.
+                // The node's pod is terminating, and a replacement pod will be created afterwards.
                 (None, None) => in_progress += 1,
                 (None, Some(new)) => in_progress += usize::from(!is_available(new)),
                 (Some(old), Some(new)) if is_available(new) => steps.deleted.push((old, reason)),

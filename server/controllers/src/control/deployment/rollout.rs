@@ -71,7 +71,8 @@ impl Rollout {
     pub fn is_scaling_event(&self) -> bool {
         let active = || self.members().filter(|member| member.size() > 0);
         if self.recreate && active().count() > 1 {
-            // `Recreate` does not scale old and new ReplicaSets proportionally. The old ones are scaled down first.
+            // `Recreate` does not scale old and new ReplicaSets proportionally. The old ReplicaSets are scaled down
+            // first.
             return false;
         }
         active().any(|it| {

@@ -286,8 +286,8 @@ fn sync_progress_condition(
     Some(expires.duration_since(now) + SignedDuration::from_secs(1))
 }
 
-/// If the creation of a ReplicaSet's pods is being rejected, copies that ReplicaSet's `ReplicaFailure` condition to the
-/// Deployment.
+/// If the API server rejects the pods that a ReplicaSet tries to create, copies that ReplicaSet's `ReplicaFailure`
+/// condition to the Deployment.
 fn sync_replica_failure(conditions: &mut Vec<DeploymentCondition>, rollout: &Rollout) {
     let failed = rollout.members().find_map(|member| {
         let conditions = member.original.status.as_ref()?.conditions.as_ref()?;

@@ -209,7 +209,7 @@ fn zone_allocations(
     let reserved: usize = cpus.values().map(|cpu| least(*cpu)).sum();
     let Some(spare) = count.checked_sub(reserved) else {
         return Err(format!(
-            "{count} endpoints cannot be distributed across {zones} zones without overload"
+            "{count} endpoints cannot be distributed across {zones} zones without overloading an endpoint"
         ));
     };
     let share = |(zone, cpu): (String, i128)| {
@@ -311,7 +311,8 @@ mod tests {
         assert!(zone_allocations(&nodes(&[("a", 4000)]), 9).is_err());
         assert!(zone_allocations(&nodes(&[("a", 4000), ("b", 0)]), 9).is_err());
         assert!(zone_allocations(&[(None, 4000)], 9).is_err());
-        // With three endpoints in two equal zones, one endpoint would be overloaded.
+        // With three endpoints and two zones of equal CPU capacity, one zone would have a single endpoint, which would
+        // be overloaded.
         assert!(zone_allocations(&even, 3).is_err());
     }
 

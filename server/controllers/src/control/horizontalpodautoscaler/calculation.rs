@@ -1,5 +1,5 @@
-//! HPA replica calculator: computes the replica count that brings one metric to its target value. Pods without metrics
-//! are assumed to have a usage that reduces the size of the scaling step.
+//! HPA replica calculator: computes the replica count that brings one metric to its target value. For pods without
+//! metrics, the calculator makes a conservative assumption: it picks a usage that makes the scaling step smaller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

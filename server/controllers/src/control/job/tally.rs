@@ -123,8 +123,8 @@ impl<'v> Tally<'v> {
         tally
     }
 
-    /// Removes each UID from `uncountedTerminatedPods` and increments the matching counter, once the pod has been
-    /// deleted or has lost its tracking finalizer.
+    /// For each pod in `uncountedTerminatedPods` that has been deleted or has lost its tracking finalizer, removes the
+    /// pod's UID from that list and increments the `succeeded` or `failed` counter.
     fn flush_uncounted(&mut self, tracked: &[&Arc<Pod>]) {
         let open: BTreeSet<String> = tracked.iter().map(|pod| uid(pod)).collect();
         for (uids, count) in [

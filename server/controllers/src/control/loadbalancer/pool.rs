@@ -2,8 +2,8 @@
 //!
 //! Services that are pending at the same time each pick a different IP, so they need not wait for each other. A stale
 //! view can still make two Services pick the same IP, but the API server then accepts only one of the two status
-//! updates. It stores each allocated IP under a separate key, which is written in the same transaction as the Service
-//! status that lists the IP.
+//! updates. To enforce this, the API server stores each allocated IP under a separate key, and writes that key in the
+//! same transaction as the Service status that lists the IP.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,6 +1,6 @@
 //! Port conflicts between `LoadBalancer` Services. All Services without a pool IP share the node IPs, so each port can
-//! route to only one of those Services. In a conflict, the Service that already has ingress IPs gets the port. If that
-//! does not decide the conflict, the oldest Service gets the port.
+//! route to only one of those Services. In a conflict, the Service that already has ingress IPs gets the port. If
+//! several or none of the conflicting Services have ingress IPs, the oldest Service gets the port.
 
 use std::collections::BTreeSet;
 

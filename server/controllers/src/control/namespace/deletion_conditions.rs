@@ -33,8 +33,9 @@ impl RemainingContent {
         self.resources.is_empty()
     }
 
-    /// Returns the conditions to write, `Err` with the delay if the next update is not due yet, or `None` if the
-    /// existing conditions are up to date. `since` is the namespace's deletion timestamp.
+    /// Returns `None` if the existing conditions are up to date. Otherwise returns `Some(Ok(..))` with the conditions
+    /// to write, or `Some(Err(..))` with the remaining delay if the next update is not due yet. `since` is the
+    /// namespace's deletion timestamp.
     pub fn conditions(
         &self,
         old: &[NamespaceCondition],

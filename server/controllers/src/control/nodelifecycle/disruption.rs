@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::Node;
 use super::{NODE_MONITOR_GRACE_PERIOD, heartbeat_age, no_execute_taint, ready_status};
 use crate::view::View;
 
-/// A node with a heartbeat this recent is certainly alive. This is half the grace period, so that a simultaneous loss
-/// of all heartbeats is detected before the first node times out.
+/// A node whose last heartbeat is younger than this value is certainly alive. The value is half the grace period, so
+/// that a simultaneous loss of all heartbeats is detected before the first node's grace period expires.
 const RECENT_HEARTBEAT: SignedDuration =
     SignedDuration::from_secs(NODE_MONITOR_GRACE_PERIOD.as_secs() / 2);
 /// A zone is partially disrupted if more than this many of its nodes are unhealthy, and those nodes make up at least
@@ -18,8 +18,8 @@ const MAX_UNHEALTHY_NODES: usize = 2;
 const UNHEALTHY_PERCENT: usize = 55;
 /// Evictions stop in a disrupted zone of up to this many nodes. In a larger zone, they continue at a reduced rate.
 const SMALL_ZONE_NODES: usize = 50;
-/// Interval between starting pod evictions on successive nodes of a zone. Spacing out the evictions lets nodes that
-/// recover before their turn keep their pods.
+/// Within a zone, pod eviction starts on one node per interval. Because of this spacing, a node that recovers while it
+/// waits for its turn keeps its pods.
 const EVICTION_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
 /// Interval between node evictions in a large zone that is partially disrupted.
 const SECONDARY_EVICTION_INTERVAL: SignedDuration = SignedDuration::from_secs(100);
@@ -58,8 +58,8 @@ impl Disruption {
     };
 
     pub fn of(view: &View, node: &Node) -> Disruption {
-        // Fast path: during a full disruption every node is reconciled each second, and should not scan all other
-        // nodes.
+        // Fast path for a full disruption. In that state every node is reconciled each second, so avoid scanning all
+        // other nodes in each reconciliation.
         let has_heartbeat = |at| view.now().duration_since(at) < RECENT_HEARTBEAT;
         if !view.heartbeats.latest().is_some_and(has_heartbeat) {
             return Disruption::FULL;

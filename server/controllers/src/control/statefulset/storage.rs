@@ -90,8 +90,8 @@ pub(super) fn create_missing_claims(
     index: i32,
 ) -> Vec<Intent> {
     let mut writes = Vec::new();
-    // Set the owner reference when the PVC is created. If the StatefulSet has already been deleted, only this reference
-    // gets the PVC cleaned up.
+    // Set the owner reference when the PVC is created, rather than later. The StatefulSet may already have been
+    // deleted, and without the reference the garbage collector would never delete the PVC.
     let (delete_with_set, _) = deletion_policy(spec);
     let owners = delete_with_set.then(|| vec![owner(parent.kind, parent.metadata)]);
     for template in spec.volume_claim_templates.iter().flatten() {

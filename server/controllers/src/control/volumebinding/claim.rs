@@ -210,8 +210,8 @@ fn status(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut P
     status.phase = Some("Bound".to_owned());
     let spec = volume.spec.as_ref();
     status.access_modes = spec.and_then(|spec| spec.access_modes.clone());
-    // Copy the PV's capacity to the PVC only on first binding or for local-path volumes. After a CSI volume is
-    // expanded, the node reports the new capacity instead, once it has resized the file system.
+    // Copy the PV's capacity to the PVC only on first binding or for local-path volumes. When a CSI volume is expanded,
+    // it is the node that updates the PVC's capacity, after the node has resized the file system.
     if !was_bound || annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH) {
         status.capacity = capacity(volume).cloned();
         let before = annotation(&volume.metadata, PRE_RESIZE_CAPACITY);

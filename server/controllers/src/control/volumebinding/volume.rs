@@ -143,8 +143,8 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     }
 }
 
-/// Handles a PV that is reserved for a PVC that is bound to another PV. Unbinds this PV, or deletes it if it was
-/// dynamically provisioned for that PVC.
+/// Handles a PV whose `claimRef` names a PVC that is already bound to a different PV. Unbinds this PV, or deletes it if
+/// it was dynamically provisioned for that PVC.
 fn unbind(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     let metadata = &volume.metadata;
     if annotation(metadata, PROVISIONED_BY).is_some() && reclaim_policy(volume) == "Delete" {

@@ -108,7 +108,7 @@ pub(in crate::scheduler) fn allocate(
         };
         intents.push(Intent::new(
             SCHEDULER_NAME,
-            "the node needs the pod's extended resource claim status",
+            "the pod's extended resource claim must be recorded in its status for the node",
             action,
         ));
         waits = true;
@@ -125,8 +125,8 @@ pub(in crate::scheduler) fn allocate(
     waits.then_some(intents)
 }
 
-/// Returns the next write that moves the stored claim towards `planned`. `before` is the claim with the changes that
-/// this plan made for earlier pods.
+/// Returns the next write that is needed to turn the stored claim into `planned`. `before` is the stored claim plus the
+/// changes that this plan has already made for earlier pods.
 fn next_write(
     view: &View,
     before: &ResourceClaim,

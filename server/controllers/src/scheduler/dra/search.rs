@@ -17,8 +17,8 @@ use super::request::{Alternative, Request};
 const MAX_STEPS_PER_NODE: u64 = 500_000;
 /// Maximum search steps per pod: enough to evaluate a selector against 20 devices on each of 5,000 nodes.
 const MAX_STEPS_PER_POD: u64 = 2_000_000;
-/// A plan starts no further search after this many steps, because long searches delay the other controllers and the
-/// scheduling of pods without claims.
+/// Once a plan has used this many search steps, it starts no further device search, because long searches delay the
+/// other controllers and the scheduling of pods without claims.
 const MAX_STEPS_PER_PLAN: u64 = 10 * MAX_STEPS_PER_POD;
 /// Maximum number of devices allocated to one pod at once, which bounds the search depth.
 const MAX_PICKS: usize = 8 * MAX_ALLOCATION_RESULTS;
@@ -193,8 +193,8 @@ impl<'a> Search<'a> {
         Ok(choices)
     }
 
-    /// Returns true if requests with identical candidates need more devices than exist. Without this check, the search
-    /// would try every permutation.
+    /// Returns true if a group of requests that have identical candidate devices needs more devices in total than there
+    /// are candidates. Without this check, the search would try every permutation before failing.
     fn is_oversubscribed(&self, choices: &[Vec<Choice>]) -> bool {
         let mut demand: BTreeMap<Vec<usize>, usize> = BTreeMap::new();
         for choices in choices {
@@ -284,7 +284,7 @@ impl<'a> Search<'a> {
         if self.steps > MAX_STEPS_PER_NODE {
             return Err(AllocationFailure::on_node(
                 "timed out trying to allocate devices",
-                "there are too many combinations to try",
+                "the search exceeded the limit on device combinations for one node",
             ));
         }
         self.budget.spend(steps)

@@ -19,7 +19,8 @@ const MAX_NAME_LEN: usize = 63;
 /// Istio's Gateway annotation that sets the type of the generated Service.
 const SERVICE_TYPE: &str = "networking.istio.io/service-type";
 /// The annotation that records, on each generated object, which labels and annotations were copied from the Gateway.
-/// The record allows them to be removed from the object when they are removed from the Gateway.
+/// When a label or annotation is later removed from the Gateway, this record lets the controller remove it from the
+/// generated object too.
 const PROPAGATED_ANNOTATION: &str = "gateway.trireme.io/given";
 
 fn digest(text: &str) -> String {

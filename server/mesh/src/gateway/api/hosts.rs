@@ -66,8 +66,8 @@ pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     found.map(|it| it.host).collect()
 }
 
-/// Takes servers that share a route configuration. For each of their hostnames, returns the routes in precedence order,
-/// and the namespaces that define those routes.
+/// For each hostname of `servers`, returns the routes in precedence order, and the namespaces that define those routes.
+/// All of `servers` must share one route configuration.
 pub fn hosts(
     view: &View,
     scope: &Scope,

@@ -208,8 +208,8 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
             authority: it.hostname.clone(),
             ..Default::default()
         }),
-        // A timed-out request is not retried, so the `backendRequest` timeout also bounds the whole request. That
-        // timeout is never longer than the `request` timeout, so use it if it is set.
+        // A timed-out request is not retried, so the `backendRequest` timeout also bounds the whole request. The
+        // `backendRequest` timeout is never longer than the `request` timeout, so prefer `backendRequest` if it is set.
         timeout: rule
             .timeouts
             .backend_request

@@ -64,10 +64,12 @@ pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
                 }),
         );
     }
-    intents.extend(
-        deployment::unused_object_deletions(view)
-            .map(|it| intent("the owning Gateway uses other proxies".to_owned(), it)),
-    );
+    intents.extend(deployment::unused_object_deletions(view).map(|it| {
+        intent(
+            "the owning Gateway no longer uses these dedicated proxies".to_owned(),
+            it,
+        )
+    }));
     intents.extend(AnyRoute::all(view).filter_map(|it| route_status(mesh, it, now)));
     intents
 }
@@ -281,8 +283,8 @@ fn programming_error(
         Some((
             "AddressNotUsable",
             format!(
-                "Service {service} was not assigned {missing}; it gets a single address, which must belong to an \
-                 IPAddressPool"
+                "Service {service} was not assigned {missing}; the Service gets a single address, which must \
+                 belong to an IPAddressPool"
             ),
         ))
     } else {

@@ -27,7 +27,7 @@ pub struct Host {
     /// `*.example.com`. An Ingress wildcard must not match such names, so these routes are evaluated first.
     pub deep_subdomain_routes: Vec<pb::Route>,
     pub routes: Vec<pb::Route>,
-    /// The length of the prefix of `routes` that ends with the last blocking (403) route.
+    /// The number of routes at the start of `routes`, up to and including the last route that blocks a path with 403.
     pub blocking_len: usize,
     /// The namespaces whose backends receive requests for this host.
     pub namespaces: BTreeSet<String>,
@@ -146,8 +146,9 @@ impl<'a> PathRule<'a> {
             }
             Path::Exact(path) | Path::Prefix(path) => path.trim_end_matches('/').len(),
         };
-        // An Ingress is orphaned if its IngressClass belonged to another controller and was deleted. A served Ingress
-        // with the same path is treated as the replacement of the orphaned Ingress, so it is not blocked.
+        // An Ingress is orphaned if its IngressClass belonged to another controller and that IngressClass was deleted.
+        // If a served Ingress has the same path as an orphaned Ingress, the served Ingress is treated as its
+        // replacement, and the path is not blocked.
         length < self.length || (length == self.length && !self.ingress.is_orphaned())
     }
 }
@@ -233,9 +234,10 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
     let (others, namespaces) = others.unwrap_or_default();
     for (host, built) in &mut routed {
         if let Some(parent) = host.strip_prefix("*.") {
-            // An Ingress wildcard matches only one label, so deeper subdomains fall back to the routes for unmatched
-            // hosts. However, the wildcard's owner also owns those subdomains. Use the fallback routes only if every
-            // namespace that contributes to them is permitted to use the wildcard.
+            // An Ingress wildcard matches only one DNS label, so deeper subdomains fall back to the routes for
+            // unmatched hosts. However, the namespace that owns the wildcard host also owns those subdomains. Use the
+            // fallback routes only if every namespace that defines a fallback route is permitted to use the wildcard
+            // host.
             let is_permitted = namespaces
                 .iter()
                 .all(|it| owners.permits(context.view, it, host, port));

@@ -157,7 +157,8 @@ fn fails_over_within_a_second_and_fails_back() {
     let standby_assignment = assignment(1, vec![(one, 10250).into()], link_two);
     let standby_assignment = Arc::new(BTreeMap::from([(BALANCER, standby_assignment)]));
     standby.assignments.send_replace(standby_assignment);
-    // Use the best of three runs, because load on the machine can only slow a failover down.
+    // Measure three failovers and use the fastest, because load on the test machine can make a failover slower but
+    // never faster.
     let mut durations = Vec::new();
     for _ in 0..3 {
         let started = runtime.block_on(standby.events.recv());

@@ -171,7 +171,8 @@ impl<'a> Subject<'a> {
         &self.spec["securityContext"]
     }
 
-    /// Returns true for Windows pods, which are exempt from Linux-only checks as of v1.25.
+    /// Returns true if the pod is a Windows pod and the version of the standard is v1.25 or later. Such pods are exempt
+    /// from the Linux-only checks.
     fn is_windows(self, minor: u32) -> bool {
         minor >= 25 && self.spec["os"]["name"] == "windows"
     }
@@ -230,8 +231,8 @@ fn app_armor(subject: Subject<'_>, _: u32) -> Option<Violation> {
     )
 }
 
-/// Returns a message that names the containers that add capabilities other than `allowed`, and lists those
-/// capabilities.
+/// Finds the containers that add capabilities other than `allowed`. Returns a message that lists these containers and
+/// the capabilities.
 fn added<'a>(subject: Subject<'a>, allowed: &[&str]) -> Option<String> {
     let mut found = BTreeSet::new();
     let names = subject.containers_where(|container| {

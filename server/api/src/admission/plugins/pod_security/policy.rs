@@ -72,7 +72,7 @@ fn version(text: &str) -> Option<Option<u32>> {
 
 impl Policy {
     /// Parses a namespace's labels, and returns the policy and any validation errors. An invalid level falls back to
-    /// `restricted` for enforce, and to `privileged` for audit and warn.
+    /// `restricted` in the `enforce` mode, and to `privileged` in the `audit` and `warn` modes.
     pub fn of(namespace: &Value) -> (Policy, Vec<FieldError>) {
         let labels = &namespace["metadata"]["labels"];
         let mut errors = Vec::new();

@@ -49,8 +49,8 @@ pub(super) fn available_ranges(context: &AdmissionContext) -> Result<Vec<Availab
     Ok(ranges)
 }
 
-/// Returns true if an IPAddress object reserves its IP. The IPAddress objects that the allocator manages reserve
-/// nothing: they only reflect the IPs of existing Services, with a short delay.
+/// Returns true if an IPAddress object reserves its IP. The IPAddress objects that the allocator manages are not
+/// reservations. They only mirror the IPs of existing Services, and are updated shortly after the Services change.
 fn is_reservation(address: &Value) -> bool {
     meta::label(address, MANAGED_BY_LABEL) != Some(ALLOCATOR)
 }
@@ -156,9 +156,10 @@ pub(super) fn admit_service_cidr(review: &Review<'_>) -> Result<(), Status> {
     };
     let message = match range.is_ipv6() {
         true => {
-            "this cluster has no IPv6; add an IPv6 CIDR to --service-cidr and --cluster-cidr on the servers first"
+            "IPv6 is not enabled in this cluster; add an IPv6 CIDR to --service-cidr and --cluster-cidr on the \
+             servers first"
         }
-        false => "this cluster has no IPv4",
+        false => "IPv4 is not enabled in this cluster",
     };
     let field_error = FieldError::invalid("spec.cidrs", range.to_string(), message);
     Err(Status::invalid(SERVICE_CIDR, name, vec![field_error]))

@@ -1,8 +1,8 @@
-//! Injection template: the proxy's container and volumes, for sidecars and gateways.
+//! The injection template: the proxy's container and volumes, for sidecars and gateways.
 //!
-//! The proxy gets its role from the arguments, its identity from environment variables (with Istio's names), the pod's
-//! labels and annotations from [`PODINFO_PATH`], a service account token for the control plane from [`TOKEN_PATH`], and
-//! the cluster CA from [`CA_PATH`].
+//! The proxy gets its role from the command-line arguments, and its identity from environment variables that have the
+//! same names as in Istio. It reads the pod's labels and annotations from [`PODINFO_PATH`], a service account token for
+//! the control plane from [`TOKEN_PATH`], and the cluster CA from [`CA_PATH`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -83,8 +83,8 @@ impl Graph {
         state.as_ref().is_some_and(|(_, index)| predicate(index))
     }
 
-    /// Lists all pods and PersistentVolumes and starts a watch. The key ranges of the two kinds are close enough for a
-    /// single watch to cover both.
+    /// Lists all pods and PersistentVolumes and starts a watch. The storage keys of the two kinds sort close to each
+    /// other, so a single watch on one key range covers both kinds.
     fn load(&self) -> Result<(Watch, Index), String> {
         let (start, _) = prefix_range(&kinds::PERSISTENT_VOLUME.prefix(None));
         let (_, end) = prefix_range(&kinds::POD.prefix(None));
@@ -210,8 +210,8 @@ impl Index {
         volume.is_some_and(|volume| self.is_used(node, &volume.claim))
     }
 
-    /// Returns true if a volume mounted on the node references the Secret. The node needs such a Secret to pass to the
-    /// CSI driver.
+    /// Returns true if a volume mounted on the node references the Secret. The node must read such a Secret in order to
+    /// pass it to the CSI driver.
     pub fn is_volume_secret(&self, node: &str, namespace: &str, name: &str) -> bool {
         self.volumes.values().any(|volume| {
             let mut secrets = volume.secrets.iter();

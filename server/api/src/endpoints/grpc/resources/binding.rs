@@ -11,8 +11,8 @@ use crate::registry::verb::Outcome;
 use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 
-/// Maximum number of concurrent bindings per call. This many bindings are enough to fill a batch of Raft log entries,
-/// and use no more memory than one page of a list response.
+/// Maximum number of pod bindings that one call processes concurrently. The limit is high enough to fill a batch of
+/// Raft log entries, and low enough that the bindings use no more memory than one page of a list response.
 const MAX_CONCURRENT_BINDINGS: usize = 256;
 
 pub(super) async fn bind(

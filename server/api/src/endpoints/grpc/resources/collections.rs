@@ -12,8 +12,9 @@ use crate::request::clock;
 use crate::request::respond::Shape;
 
 /// A page of a paginated list ends once it reaches this many bytes. Controllers list all objects at startup, and
-/// without this limit, building a page of large objects could stall the leader until it loses leadership. Even if its
-/// last object has the maximum size, a page fits in gRPC's default 4 MiB message limit.
+/// without this limit, building a page of large objects could stall the leader until it loses leadership. The last
+/// object of a page may take the page beyond this limit, but even with an object of the maximum size, the page fits in
+/// gRPC's default 4 MiB message limit.
 const MAX_PAGE_BYTES: usize = 2 << 20;
 
 async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listing, Status> {

@@ -18,7 +18,8 @@ use crate::storage::store::Stored;
 /// Maximum number of cached events, about one second's worth in the busiest cluster. A watcher that lags further behind
 /// encodes the events itself, without the cache.
 const MAX_EVENTS: usize = 2048;
-/// Maximum total size of the cached objects. Their parsed and encoded forms take about four times as much.
+/// Maximum total size of the cached objects, in stored bytes. The parsed and encoded forms of the objects take about
+/// four times as much memory.
 const MAX_BYTES: usize = 2 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
