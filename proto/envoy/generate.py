@@ -207,16 +207,16 @@ class Reader:
 
     def definition(self, scope):
         """Parses a message, enum, service or extension. Returns False if none starts at the current token."""
-        word = self.peek()
-        if word not in ("message", "enum", "service", "extend") or self.peek(2) != "{":
+        keyword = self.peek()
+        if keyword not in ("message", "enum", "service", "extend") or self.peek(2) != "{":
             return False
         self.take()
         name = f"{scope}.{self.take()}"
-        if word == "extend":
+        if keyword == "extend":
             self.block()
             return True
         self.take("{")
-        {"message": self.message, "enum": self.enum, "service": self.service}[word](name)
+        {"message": self.message, "enum": self.enum, "service": self.service}[keyword](name)
         self.take("}")
         return True
 
@@ -303,21 +303,21 @@ def short(package, full):
 for path in sorted(pathlib.Path(sys.argv[1]).rglob("*.proto")):
     Reader(path.read_text()).file()
 
-written = set()
+included = set()
 for package, names in MESSAGES.items():
     for name in names.split():
         assert f"{package}.{name}" in messages, f"unknown message {package}.{name}"
 for full in list(messages) + list(enums):
     package, name = split(full)
     if name.split(".")[0] in MESSAGES.get(package, "").split():
-        written.add(full)
-for full in list(written):
+        included.add(full)
+for full in list(included):
     kinds = [resolve(full, field[3]) for field in messages.get(full, [])]
-    written |= {kind for kind in kinds if kind in enums and "." not in split(kind)[1]}
+    included |= {kind for kind in kinds if kind in enums and "." not in split(kind)[1]}
 
 print(WELL_KNOWN)
 last = "google.protobuf"
-for full in sorted(written, key=split):
+for full in sorted(included, key=split):
     package, name = split(full)
     if package != last:
         print(f"package {package}")
@@ -330,7 +330,7 @@ for full in sorted(written, key=split):
     print(f"message {name}")
     for number, field, container, kind, oneof, deprecated in messages[full]:
         kind = resolve(full, kind)
-        kind = "int32" if kind in enums and kind not in written else short(package, kind)
+        kind = "int32" if kind in enums and kind not in included else short(package, kind)
         print(f" {number} {field} {container}{kind}" + (f" of {oneof}" if oneof else "") + " deprecated" * deprecated)
 for service in sorted(SERVICES):
     package, name = split(service)

@@ -94,9 +94,9 @@ def collection(server, obj):
     return None
 
 
-def writes(both, obj):
+def writes(clients, obj):
     """Yields (name, request) for each write. Stores the object after the creates and before the updates."""
-    for server in both:
+    for server in clients:
         path = servers.until(f"{obj['kind']} is served", lambda: collection(server, obj))
     status = obj.pop("status", None)
     title = f"{obj['kind']}/{obj['metadata'].get('name', '')}"
@@ -110,7 +110,7 @@ def writes(both, obj):
 
     for field_path, variant_name, variant in mutations:
         yield name("create", field_path, variant_name), ("POST", f"{path}?dryRun=All", changed(obj, field_path, variant))
-    for server in both:
+    for server in clients:
         server.request_ok("POST", path, obj)
     if "name" not in obj["metadata"]:
         return
@@ -122,29 +122,29 @@ def writes(both, obj):
     applied = f"{path}/{obj['metadata']['name']}?dryRun=All&fieldManager=parity&force=true&fieldValidation=Ignore"
     yield f"{title} apply unknown", ("PATCH", applied, {**obj, "unknown": 1}, "application/apply-patch+yaml")
     if status:
-        for server in both:
+        for server in clients:
             server.request_ok(*patch("/status", {"op": "add", "path": "/status", "value": status}))
         for field_path, variant_name, variant in changes(status):
             yield name("status", field_path, variant_name), patch("/status", {"op": "add", "path": "/status", "value": changed(status, field_path, variant)})
 
 
-def objects(both, kinds):
+def objects(clients, kinds):
     """Yields the name of each write with both responses if they differ, or with None if they match."""
     for file in ("pods.yaml", "objects.yaml"):
         for obj in yaml.safe_load((HERE / file).read_text()):
-            for name, request in writes(both, obj) if not kinds or obj["kind"] in kinds else ():
-                responses = [server.request(*request) for server in both]
+            for name, request in writes(clients, obj) if not kinds or obj["kind"] in kinds else ():
+                responses = [server.request(*request) for server in clients]
                 text = [f"{code} {it.get('message', '') if code >= 300 else ''}".replace(LONG, "aaa…") for code, it in responses]
                 yield name, None if equivalent(*responses) else text
 
 
 def crd(rules):
-    texts = {"type": "string", "maxLength": 100}
+    string_schema = {"type": "string", "maxLength": 100}
     properties = {
-        "text": texts,
-        "absent": texts,
-        "x-y": texts,
-        "namespace": texts,
+        "text": string_schema,
+        "absent": string_schema,
+        "x-y": string_schema,
+        "namespace": string_schema,
         "number": {"type": "integer"},
         "real": {"type": "number"},
         "flag": {"type": "boolean"},
@@ -153,8 +153,8 @@ def crd(rules):
         "span": {"type": "string", "format": "duration"},
         "raw": {"type": "string", "format": "byte", "maxLength": 100},
         "list": {"type": "array", "maxItems": 10, "items": {"type": "integer"}},
-        "set": {"type": "array", "maxItems": 10, "items": texts, "x-kubernetes-list-type": "set"},
-        "map": {"type": "object", "maxProperties": 10, "additionalProperties": texts},
+        "set": {"type": "array", "maxItems": 10, "items": string_schema, "x-kubernetes-list-type": "set"},
+        "map": {"type": "object", "maxProperties": 10, "additionalProperties": string_schema},
     }
     spec = {"type": "object", "properties": properties, "x-kubernetes-validations": rules}
     schema = {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}
@@ -190,22 +190,22 @@ def evaluate_rules(server, lines):
     return found
 
 
-def expressions(both):
+def expressions(clients):
     lines = [line for line in (HERE / "expressions.txt").read_text().splitlines() if line and not line.startswith("#")]
-    ours, theirs = (evaluate_rules(server, lines) for server in both)
+    ours, theirs = (evaluate_rules(server, lines) for server in clients)
     for line in lines:
         yield f"CEL {line}", None if ours[line][0] == theirs[line][0] else [" ".join(it[line]) for it in (ours, theirs)]
 
 
-def compare(both, kinds):
+def compare(clients, kinds):
     """Returns True if all differences are known and every known difference still occurs."""
-    for server in both:
+    for server in clients:
         server.request_ok("POST", "/api/v1/namespaces", {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
         # Create the default ServiceAccount, because kube-apiserver runs without controllers.
         server.request("POST", f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts", {"metadata": {"name": "default"}})
     known = [line for line in (HERE / "differences.txt").read_text().splitlines() if line and not line.startswith("#")]
     counts, unused = collections.Counter(), set() if kinds else set(known)
-    parts = {"writes": objects(both, kinds), "expressions": expressions(both) if not kinds or "CEL" in kinds else ()}
+    parts = {"writes": objects(clients, kinds), "expressions": expressions(clients) if not kinds or "CEL" in kinds else ()}
     for part, results in parts.items():
         for name, difference in results:
             counts[part] += 1

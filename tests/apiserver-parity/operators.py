@@ -19,9 +19,9 @@ APPLY = ["apply", "--server-side", "-o", "name"]
 
 
 def run(program, *args, text=None, check=True):
-    done = subprocess.run([os.path.join(sys.argv[2], program), *map(str, args)], input=text, capture_output=True, text=True)
-    assert not check or done.returncode == 0, f"{program} {args}: {done.stderr}"
-    return done
+    result = subprocess.run([os.path.join(sys.argv[2], program), *map(str, args)], input=text, capture_output=True, text=True)
+    assert not check or result.returncode == 0, f"{program} {args}: {result.stderr}"
+    return result
 
 
 def contains(found, written):
@@ -75,8 +75,8 @@ def main():
             kind, metadata = f"{example['kind']}.{example['apiVersion'].split('/')[0]}", example["metadata"]
             found = run("kubectl", "get", kind, metadata["name"], "-n", metadata.get("namespace", "default"), "-o", "json").stdout
             assert contains(json.loads(found), example), f"{example} was read back as {found}"
-            again = run("kubectl", "replace", "-o", "json", "-f", "-", text=found).stdout
-            assert json.loads(again) == json.loads(found), f"{found} changed when it was written back: {again}"
+            replaced = run("kubectl", "replace", "-o", "json", "-f", "-", text=found).stdout
+            assert json.loads(replaced) == json.loads(found), f"{found} changed when it was written back: {replaced}"
         print(f"{name}: installed, and {len(examples)} custom resources round-tripped")
 
 

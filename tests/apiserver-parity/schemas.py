@@ -24,8 +24,8 @@ SAMPLE_STRINGS = {"byte": "YQ==", "date-time": "2026-01-01T00:00:00.000000Z"}
 
 
 def type_meta(schema):
-    named = schema["x-kubernetes-group-version-kind"][0]
-    return {"apiVersion": f"{named['group']}/{named['version']}".lstrip("/"), "kind": named["kind"]}
+    gvk = schema["x-kubernetes-group-version-kind"][0]
+    return {"apiVersion": f"{gvk['group']}/{gvk['version']}".lstrip("/"), "kind": gvk["kind"]}
 
 
 def generate(schema, types, ancestors=()):
@@ -33,14 +33,14 @@ def generate(schema, types, ancestors=()):
     if "$ref" in schema:
         name = schema["$ref"].rsplit("/", 1)[1]
         return None if name in ancestors else generate(types[name], types, (*ancestors, name))
-    sort = schema.get("oneOf", [schema])[0].get("type", "object")
-    sort = sort if isinstance(sort, str) else sort[0]
-    if sort == "array":
+    schema_type = schema.get("oneOf", [schema])[0].get("type", "object")
+    schema_type = schema_type if isinstance(schema_type, str) else schema_type[0]
+    if schema_type == "array":
         item = generate(schema["items"], types, ancestors)
         return None if item is None else [item]
-    if sort != "object":
+    if schema_type != "object":
         text = schema["enum"][0] if "enum" in schema else SAMPLE_STRINGS.get(schema.get("format"), "1")
-        return {"string": text, "integer": 1, "number": 1.5, "boolean": True}[sort]
+        return {"string": text, "integer": 1, "number": 1.5, "boolean": True}[schema_type]
     children = schema.get("properties") or ({"a": schema["additionalProperties"]} if schema.get("additionalProperties") else {})
     generated = {name: generate(inner, types, ancestors) for name, inner in children.items()}
     if "x-kubernetes-group-version-kind" in schema:

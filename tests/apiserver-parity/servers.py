@@ -22,8 +22,8 @@ NO_RESPONSE = 999
 
 def until(description, check):
     """Polls `check` until it returns a truthy value, and returns that value."""
-    end = time.monotonic() + TIMEOUT_SECONDS
-    while time.monotonic() < end:
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while time.monotonic() < deadline:
         with contextlib.suppress(OSError):
             if found := check():
                 return found
@@ -58,11 +58,11 @@ def ours(kubeconfig, scratch):
     with open(kubeconfig) as file:
         config = yaml.safe_load(file)
 
-    def named(kind, name):
+    def lookup(kind, name):
         return next(entry[kind] for entry in config[f"{kind}s"] if entry["name"] == name)
 
-    current = named("context", config["current-context"])
-    cluster, user = named("cluster", current["cluster"]), named("user", current["user"])
+    current = lookup("context", config["current-context"])
+    cluster, user = lookup("cluster", current["cluster"]), lookup("user", current["user"])
     context = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
     with open(f"{scratch}/client.pem", "wb") as file:
         file.write(base64.b64decode(user["client-certificate-data"]) + base64.b64decode(user["client-key-data"]))
@@ -76,17 +76,17 @@ def free_ports(count):
 
 
 @contextlib.contextmanager
-def theirs(programs, scratch):
-    store, peers, port = free_ports(3)
-    store, peers = f"http://127.0.0.1:{store}", f"http://127.0.0.1:{peers}"
+def theirs(bin_dir, scratch):
+    client_port, peer_port, port = free_ports(3)
+    client_url, peer_url = f"http://127.0.0.1:{client_port}", f"http://127.0.0.1:{peer_port}"
     token, key = secrets.token_hex(), f"{scratch}/accounts.pem"
     with open(f"{scratch}/tokens.csv", "w") as file:
         file.write(f"{token},admin,admin,system:masters\n")
     subprocess.run(["openssl", "ecparam", "-name", "prime256v1", "-genkey", "-noout", "-out", key], check=True)
     commands = {
-        "etcd": f"""--data-dir={scratch}/etcd --listen-client-urls={store} --advertise-client-urls={store}
-            --listen-peer-urls={peers} --initial-advertise-peer-urls={peers} --initial-cluster=default={peers}""",
-        "kube-apiserver": f"""--etcd-servers={store} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port}
+        "etcd": f"""--data-dir={scratch}/etcd --listen-client-urls={client_url} --advertise-client-urls={client_url}
+            --listen-peer-urls={peer_url} --initial-advertise-peer-urls={peer_url} --initial-cluster=default={peer_url}""",
+        "kube-apiserver": f"""--etcd-servers={client_url} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port}
             --endpoint-reconciler-type=none --cert-dir={scratch} --token-auth-file={scratch}/tokens.csv --authorization-mode=RBAC
             --service-account-key-file={key} --service-account-signing-key-file={key} --service-account-issuer=parity
             --service-cluster-ip-range=10.96.0.0/16 --allow-privileged --feature-gates=MutatingAdmissionPolicy=true
@@ -96,7 +96,7 @@ def theirs(programs, scratch):
         started = []
         for name, args in commands.items():
             log = stack.enter_context(open(f"{scratch}/{name}.log", "w"))
-            started.append(subprocess.Popen([os.path.join(programs, name), *args.split()], stdout=log, stderr=log))
+            started.append(subprocess.Popen([os.path.join(bin_dir, name), *args.split()], stdout=log, stderr=log))
             stack.callback(started[-1].wait)
             stack.callback(started[-1].kill)
 

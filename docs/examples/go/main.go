@@ -46,15 +46,15 @@ func must(err error) {
 func connect(path string) *grpc.ClientConn {
 	text, err := os.ReadFile(path)
 	must(err)
-	var read config
-	must(json.Unmarshal(text, &read))
-	cluster, user := read.Clusters[0].Cluster, read.Users[0].User
-	own, err := tls.X509KeyPair(user.Certificate, user.Key)
+	var kubeconfig config
+	must(json.Unmarshal(text, &kubeconfig))
+	cluster, user := kubeconfig.Clusters[0].Cluster, kubeconfig.Users[0].User
+	clientCert, err := tls.X509KeyPair(user.Certificate, user.Key)
 	must(err)
-	authorities := x509.NewCertPool()
-	authorities.AppendCertsFromPEM(cluster.Authority)
-	trust := credentials.NewTLS(&tls.Config{Certificates: []tls.Certificate{own}, RootCAs: authorities})
-	connection, err := grpc.Dial(strings.TrimPrefix(cluster.Server, "https://"), grpc.WithTransportCredentials(trust))
+	rootCAs := x509.NewCertPool()
+	rootCAs.AppendCertsFromPEM(cluster.Authority)
+	creds := credentials.NewTLS(&tls.Config{Certificates: []tls.Certificate{clientCert}, RootCAs: rootCAs})
+	connection, err := grpc.Dial(strings.TrimPrefix(cluster.Server, "https://"), grpc.WithTransportCredentials(creds))
 	must(err)
 	return connection
 }
@@ -78,11 +78,11 @@ func main() {
 	object := &v1.Object{Json: []byte(colours)}
 
 	apply := &v1.ApplyRequest{Resource: configMaps, Namespace: "default", Name: "colours", Object: object, FieldManager: "example"}
-	for _, what := range []string{"tried", "applied"} {
-		apply.DryRun = what == "tried"
-		answer, err := resources.Apply(ctx, apply)
+	for _, step := range []string{"tried", "applied"} {
+		apply.DryRun = step == "tried"
+		response, err := resources.Apply(ctx, apply)
 		must(err)
-		fmt.Printf("%s: %s\n", what, field(answer.Json, "data"))
+		fmt.Printf("%s: %s\n", step, field(response.Json, "data"))
 	}
 
 	var trailer metadata.MD
@@ -95,17 +95,17 @@ func main() {
 	must(json.Unmarshal([]byte(trailer.Get("trireme-status-bin")[0]), &status))
 	fmt.Printf("refused: %s: %s\n", status.Reason, status.Message)
 
-	selection := "metadata.name=colours"
-	watch, err := resources.Watch(ctx, &v1.WatchRequest{Resource: configMaps, Namespace: "default", FieldSelector: selection})
+	selector := "metadata.name=colours"
+	watch, err := resources.Watch(ctx, &v1.WatchRequest{Resource: configMaps, Namespace: "default", FieldSelector: selector})
 	must(err)
 	event, err := watch.Recv()
 	must(err)
 	fmt.Printf("watched: %s %s\n", event.Type, field(event.Object.Json, "metadata", "name"))
 
-	answer, err := resources.Table(ctx, &v1.TableRequest{Resource: configMaps, Namespace: "default", FieldSelector: selection})
+	response, err := resources.Table(ctx, &v1.TableRequest{Resource: configMaps, Namespace: "default", FieldSelector: selector})
 	must(err)
 	var table struct{ Rows []struct{ Cells []any } }
-	must(json.Unmarshal(answer.Json, &table))
+	must(json.Unmarshal(response.Json, &table))
 	fmt.Printf("shown: %q\n", table.Rows[0].Cells[0])
 
 	reply, err := resources.Delete(ctx, &v1.DeleteRequest{Resource: configMaps, Namespace: "default", Name: "colours"})

@@ -6,7 +6,7 @@ import { h } from './dom.js';
 import { pathOf } from './kinds.js';
 import { assign, use } from './live.js';
 import { dialog, notice } from './components.js';
-import { may } from './watch.js';
+import { isAuthorized } from './watch.js';
 
 function availableActions({ metadata: { uid }, spec }, kind) {
   const patch = (spec) => ({ metadata: { uid }, spec });
@@ -45,7 +45,7 @@ function confirmation(state, { namespace, name }, kind) {
 export function actions(object, kind) {
   const { namespace, name, uid } = object.metadata;
   const state = use(`actions ${uid}`);
-  const allowed = availableActions(object, kind).filter(({ verb, subresource }) => may(verb, kind, { namespace, name, subresource }));
+  const allowed = availableActions(object, kind).filter(({ verb, subresource }) => isAuthorized(verb, kind, { namespace, name, subresource }));
   const begin = (action) => assign(state, { action, rejection: null, replicas: String(object.spec.replicas ?? '') });
   return [allowed.map((it) => h('button.button', { onclick: () => begin(it) }, it.title)), state.action && confirmation(state, object.metadata, kind)];
 }

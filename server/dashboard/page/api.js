@@ -13,12 +13,12 @@ export function setToken(token) {
 }
 
 /** Builds a URL from a path and the query parameters that have a value. */
-export function address(path, parameters = {}) {
+export function buildUrl(path, parameters = {}) {
   const pairs = Object.entries(parameters).flatMap(([name, values]) => [values].flat().filter(Boolean).map((it) => [name, it]));
   return pairs.length ? `${path}?${new URLSearchParams(pairs)}` : path;
 }
 
-export const failure = ({ code, message }) => Object.assign(new Error(message), { code });
+export const apiError = ({ code, message }) => Object.assign(new Error(message), { code });
 
 /** Returns true if the error is transient, so that a retry may succeed. */
 export const isTransient = (error) => !(error.code >= 400 && error.code < 500);
@@ -38,7 +38,7 @@ export async function send(path, { method, body, accept = 'application/json', si
     session.rejection = rejection;
   }
   const status = await response.json().catch(() => ({}));
-  throw failure({ code: response.status, message: status.message ?? `The server returned HTTP ${response.status}.` });
+  throw apiError({ code: response.status, message: status.message ?? `The server returned HTTP ${response.status}.` });
 }
 
 export async function fetchBody(path, options = {}) {
@@ -46,22 +46,22 @@ export async function fetchBody(path, options = {}) {
   return options.accept === 'application/yaml' ? response.text() : response.json();
 }
 
-/** Yields the lines of a response in batches as they arrive. Lines longer than `longest` are split. */
-export async function* lines(response, longest = Infinity) {
+/** Yields the lines of a response in batches as they arrive. Lines longer than `maxLength` are split. */
+export async function* lines(response, maxLength = Infinity) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = '';
-  for (let read = await reader.read(); !read.done; read = await reader.read()) {
-    const whole = (rest + read.value).split('\n');
-    rest = whole.at(-1).length > longest ? '' : whole.pop();
-    yield whole;
+  let partial = '';
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    const batch = (partial + chunk.value).split('\n');
+    partial = batch.at(-1).length > maxLength ? '' : batch.pop();
+    yield batch;
   }
-  if (rest) yield [rest];
+  if (partial) yield [partial];
 }
 
 export function socket(path, protocol) {
   const encoded = session.token && btoa(session.token).replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', '');
   const protocols = encoded ? [protocol, `base64url.bearer.authorization.k8s.io.${encoded}`] : [protocol];
-  const opened = new WebSocket(location.origin.replace('http', 'ws') + path, protocols);
-  opened.binaryType = 'arraybuffer';
-  return opened;
+  const webSocket = new WebSocket(location.origin.replace('http', 'ws') + path, protocols);
+  webSocket.binaryType = 'arraybuffer';
+  return webSocket;
 }

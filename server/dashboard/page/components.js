@@ -2,13 +2,13 @@
 
 import { h } from './dom.js';
 import { use } from './live.js';
-import { refine, route } from './route.js';
+import { updateQuery, route } from './route.js';
 
 export const badge = (tone, text) => h('span.badge', { class: tone }, text);
 
 export const card = (title, ...content) => h('section.card', h('h2', title), content);
 
-export const empty = (title, ...advice) => h('.empty', h('strong', title), advice);
+export const empty = (title, ...hints) => h('.empty', h('strong', title), hints);
 
 export const notice = (tone, ...content) => h('.notice', { class: tone, role: 'status' }, content);
 
@@ -17,14 +17,14 @@ export function heading(title, ...tools) {
   return h('header.heading', h('h1', title), tools);
 }
 
-export const facts = (named) =>
-  h('dl', Object.entries(named).filter(([, it]) => it?.length !== 0 && (it || it === 0)).map(([name, it]) => [h('dt', name), h('dd', it)]));
+export const detailList = (details) =>
+  h('dl', Object.entries(details).filter(([, it]) => it?.length !== 0 && (it || it === 0)).map(([name, it]) => [h('dt', name), h('dd', it)]));
 
 export const tabs = (all) =>
   h('nav.tabs', all.map(([text, href, current]) => h('a', { href, 'aria-current': current && 'page' }, text)));
 
-export const meter = (share, tone = share > 0.9 ? 'bad' : '') =>
-  h('span.meter', { class: tone }, h('span', { style: `width: ${Math.min(100, share * 100) || 0}%` }));
+export const meter = (ratio, tone = ratio > 0.9 ? 'bad' : '') =>
+  h('span.meter', { class: tone }, h('span', { style: `width: ${Math.min(100, ratio * 100) || 0}%` }));
 
 /** Renders a state's value with `show`, or else a loading indicator or the error. */
 export function loaded(state, show) {
@@ -38,29 +38,29 @@ export function loaded(state, show) {
 export const search = (label) =>
   h('input', {
     type: 'search', placeholder: `${label}  ( / )`, 'aria-label': label, value: route.query.q ?? '',
-    oninput: ({ target }) => refine({ q: target.value }),
+    oninput: ({ target }) => updateQuery({ q: target.value }),
   });
 
 /** Input for a server-side query parameter. It is applied when the user commits the value. */
 export function field(name, label, attributes) {
-  const typed = use(`field ${name} ${route.query[name]}`);
+  const draft = use(`field ${name} ${route.query[name]}`);
   return h('input', {
-    type: 'search', placeholder: label, 'aria-label': label, value: typed.text ?? route.query[name] ?? '', ...attributes,
-    oninput: ({ target }) => (typed.text = target.value),
-    onchange: ({ target }) => refine({ [name]: target.value.trim() }),
+    type: 'search', placeholder: label, 'aria-label': label, value: draft.text ?? route.query[name] ?? '', ...attributes,
+    oninput: ({ target }) => (draft.text = target.value),
+    onchange: ({ target }) => updateQuery({ [name]: target.value.trim() }),
   });
 }
 
 export const toggle = (name, label) =>
-  h('label.toggle', h('input', { type: 'checkbox', checked: !!route.query[name], onchange: ({ target }) => refine({ [name]: target.checked }) }), label);
+  h('label.toggle', h('input', { type: 'checkbox', checked: !!route.query[name], onchange: ({ target }) => updateQuery({ [name]: target.checked }) }), label);
 
-export const choice = (label, value, options, choose) =>
-  h('select', { 'aria-label': label, value, onchange: ({ target }) => choose(target.value) },
+export const dropdown = (label, value, options, onSelect) =>
+  h('select', { 'aria-label': label, value, onchange: ({ target }) => onSelect(target.value) },
     options.map(([value, text = value]) => h('option', { value }, text)));
 
 export const dialog = (label, onclose, ...content) =>
   h('dialog', {
-    'aria-label': label, onclose, drawn: (element, fresh) => fresh && element.showModal(),
+    'aria-label': label, onclose, drawn: (element, isNew) => isNew && element.showModal(),
     onmousedown: ({ target }) => void target.close?.(),
   }, content);
 
@@ -72,6 +72,6 @@ export const tailing = (state) => ({
 
 /** Renders a warning that lists the servers whose mesh data is missing from a response. */
 export function missingServersNotice({ missing = {} } = {}) {
-  const all = Object.entries(missing).map(([server, why]) => `${server} (${why})`);
+  const all = Object.entries(missing).map(([server, reason]) => `${server} (${reason})`);
   return all.length > 0 && notice('wait', `Missing data from proxies connected to ${all.join(', ')}.`);
 }

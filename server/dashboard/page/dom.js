@@ -3,7 +3,7 @@
 
 const SVG = 'http://www.w3.org/2000/svg';
 
-const shown = (children) => children.flat(Infinity).map((it) => (it?.tag ? it : it || it === 0 ? String(it) : ''));
+const normalize = (children) => children.flat(Infinity).map((it) => (it?.tag ? it : it || it === 0 ? String(it) : ''));
 
 /**
  * Describes an element: `h('a.quiet', { href }, 'text')`. Changing `key` recreates it. `drawn` is called with the
@@ -11,10 +11,10 @@ const shown = (children) => children.flat(Infinity).map((it) => (it?.tag ? it : 
  */
 export function h(name, ...rest) {
   const [tag, ...classes] = name.split('.');
-  const given = rest[0]?.constructor === Object && !rest[0].tag ? rest.shift() : {};
-  const { key, drawn, ...attributes } = given;
-  attributes.class = [...classes, given.class].filter(Boolean).join(' ') || null;
-  return { tag: tag || 'div', key, drawn, attributes, children: shown(rest) };
+  const props = rest[0]?.constructor === Object && !rest[0].tag ? rest.shift() : {};
+  const { key, drawn, ...attributes } = props;
+  attributes.class = [...classes, props.class].filter(Boolean).join(' ') || null;
+  return { tag: tag || 'div', key, drawn, attributes, children: normalize(rest) };
 }
 
 function set(element, name, value) {
@@ -24,55 +24,55 @@ function set(element, name, value) {
   else element.setAttribute(name, value);
 }
 
-function create(parent, wanted) {
-  if (!wanted.tag) return document.createTextNode(wanted);
-  return document.createElementNS(wanted.tag === 'svg' ? SVG : parent.namespaceURI, wanted.tag);
+function create(parent, vnode) {
+  if (!vnode.tag) return document.createTextNode(vnode);
+  return document.createElementNS(vnode.tag === 'svg' ? SVG : parent.namespaceURI, vnode.tag);
 }
 
-function update(parent, children, after) {
+function update(parent, children, callbacks) {
   const nodes = [...parent.childNodes];
   const keys = new Set(children.map((it) => it.key));
   const keyed = new Map();
-  const plain = [];
+  const unkeyed = [];
   for (const node of nodes) {
     const key = node.described?.key;
-    if (key === undefined) plain.push(node);
+    if (key === undefined) unkeyed.push(node);
     else if (keys.has(key)) keyed.set(key, node);
     else node.remove();
   }
-  let taken = 0;
+  let unkeyedIndex = 0;
   let last = null;
-  for (const wanted of children) {
-    let node = wanted.key === undefined ? plain[taken++] : keyed.get(wanted.key);
-    keyed.delete(wanted.key);
-    if (!node || node.described?.tag !== wanted.tag) {
+  for (const vnode of children) {
+    let node = vnode.key === undefined ? unkeyed[unkeyedIndex++] : keyed.get(vnode.key);
+    keyed.delete(vnode.key);
+    if (!node || node.described?.tag !== vnode.tag) {
       node?.remove();
-      node = create(parent, wanted);
+      node = create(parent, vnode);
     }
     const next = last ? last.nextSibling : parent.firstChild;
     if (node !== next) parent.insertBefore(node, next);
     last = node;
-    if (wanted.tag) change(node, wanted, after);
-    else if (node.data !== wanted) node.data = wanted;
+    if (vnode.tag) patchElement(node, vnode, callbacks);
+    else if (node.data !== vnode) node.data = vnode;
   }
   while (parent.lastChild !== last) parent.lastChild.remove();
 }
 
-function change(element, wanted, after) {
-  const before = element.described;
-  if (before === wanted) return;
-  element.described = wanted;
-  update(element, wanted.children, after);
-  for (const name in { ...before?.attributes, ...wanted.attributes }) {
-    const value = wanted.attributes[name];
-    const present = name === 'value' ? element.value : before?.attributes[name];
-    if (value !== present || !before) set(element, name, value);
+function patchElement(element, vnode, callbacks) {
+  const previous = element.described;
+  if (previous === vnode) return;
+  element.described = vnode;
+  update(element, vnode.children, callbacks);
+  for (const name in { ...previous?.attributes, ...vnode.attributes }) {
+    const value = vnode.attributes[name];
+    const current = name === 'value' ? element.value : previous?.attributes[name];
+    if (value !== current || !previous) set(element, name, value);
   }
-  if (wanted.drawn) after.push(() => wanted.drawn(element, !before));
+  if (vnode.drawn) callbacks.push(() => vnode.drawn(element, !previous));
 }
 
 export function draw(parent, ...children) {
-  const after = [];
-  update(parent, shown(children), after);
-  after.forEach((call) => call());
+  const callbacks = [];
+  update(parent, normalize(children), callbacks);
+  callbacks.forEach((callback) => callback());
 }

@@ -19,13 +19,13 @@ export const eventsOf = ({ kind, metadata: { namespace, name, uid } }) =>
 export function eventTable(state, { filter, ofOne, none } = {}) {
   const subject = ({ involvedObject: { kind = '', name } }) => `${kind.toLowerCase()}/${name}`;
   const href = (event) => linkToReference(event.involvedObject);
-  const times = (event) => event.series?.count ?? event.count ?? 1;
+  const occurrences = (event) => event.series?.count ?? event.count ?? 1;
   const columns = [
     { name: 'Last seen', text: (it) => age(timeOf(it)), number: (it) => -timeOf(it) },
     { name: 'Reason', text: (it) => it.reason, show: (it) => badge(it.type === 'Warning' ? 'wait' : 'idle', it.reason) },
     !ofOne && { name: 'Object', text: subject, show: (it) => h('a', { href: href(it) }, subject(it)) },
     { name: 'Message', text: (it) => it.message, wide: true },
-    { name: 'Count', text: times, number: times },
+    { name: 'Count', text: occurrences, number: occurrences },
   ].filter(Boolean);
   return loaded(state, (items) => table({ name: 'events', items, columns, filter, none, sort: 'Last seen', key: nameOf, href: ofOne ? null : href }));
 }

@@ -5,37 +5,37 @@ import { h } from './dom.js';
 import { discover } from './kinds.js';
 import { outage, redraw } from './live.js';
 import { openPalette, palette } from './palette.js';
-import { choice, empty, field, loaded, notice } from './components.js';
-import { go, link, refine, route } from './route.js';
+import { dropdown, empty, field, loaded, notice } from './components.js';
+import { go, link, updateQuery, route } from './route.js';
 import { otherServerLinks } from './servers.js';
 import { MENU, view } from './views.js';
-import { may, once, poll, dashboardApi } from './watch.js';
+import { isAuthorized, once, poll, dashboardApi } from './watch.js';
 
-function namespaces(everywhere) {
+function namespaces(clusterWide) {
   const { ns = '' } = route.query;
   const { value, error } = poll('/api/v1/namespaces', 15_000);
   if (error) return field('ns', 'Namespace');
   const names = new Set([...(value?.items ?? []).map((it) => it.metadata.name), ns].filter(Boolean));
-  const options = [...(everywhere ? [['', 'All namespaces']] : []), ...[...names].map((name) => [name])];
-  return choice('Namespace', ns, options, (ns) => go(link(route.parts.slice(0, 1), { ns })));
+  const options = [...(clusterWide ? [['', 'All namespaces']] : []), ...[...names].map((name) => [name])];
+  return dropdown('Namespace', ns, options, (ns) => go(link(route.parts.slice(0, 1), { ns })));
 }
 
 function menu() {
-  const closed = { Nodes: may('list', { plural: 'nodes' }) === false, Servers: once(dashboardApi('servers')).error };
+  const hidden = { Nodes: isAuthorized('list', { plural: 'nodes' }) === false, Servers: once(dashboardApi('servers')).error };
   const item = ({ title, key, icon, ids }) =>
-    !closed[title] && h('a', { href: link([ids[0]]), title: `g ${key}`, 'aria-current': ids.includes(route.parts[0] ?? 'overview') && 'page' },
+    !hidden[title] && h('a', { href: link([ids[0]]), title: `g ${key}`, 'aria-current': ids.includes(route.parts[0] ?? 'overview') && 'page' },
       h('svg', { viewBox: '0 0 16 16', 'aria-hidden': true }, h('path', { d: icon })), title);
   return h('nav.menu', Object.entries(MENU).map(([title, entries]) => [h('h3', title), entries.map(item)]));
 }
 
 function account() {
   const { username } = session.user;
-  const choose = (theme) => {
+  const setTheme = (theme) => {
     localStorage.setItem('theme', theme);
     redraw();
   };
   return h('.account', h('span', { title: username }, username.replace('system:serviceaccount:', '')),
-    choice('Theme', localStorage.getItem('theme') ?? '', [['', 'Auto'], ['light', 'Light'], ['dark', 'Dark']], choose),
+    dropdown('Theme', localStorage.getItem('theme') ?? '', [['', 'Auto'], ['light', 'Light'], ['dark', 'Dark']], setTheme),
     session.token && h('button.button', { onclick: () => setToken(null) }, 'Sign out'));
 }
 
@@ -51,18 +51,18 @@ function content() {
 
 export function frame() {
   const discovery = discover();
-  const everywhere = may('list', { plural: 'pods' });
-  if (everywhere === false && !route.query.ns) {
-    const shown = route.parts[2] && route.parts[1];
-    refine({ ns: shown || (/^system:serviceaccount:([^:]+)/.exec(session.user.username)?.[1] ?? 'default') });
+  const clusterWide = isAuthorized('list', { plural: 'pods' });
+  if (clusterWide === false && !route.query.ns) {
+    const objectNamespace = route.parts[2] && route.parts[1];
+    updateQuery({ ns: objectNamespace || (/^system:serviceaccount:([^:]+)/.exec(session.user.username)?.[1] ?? 'default') });
   }
-  const side = h('aside.side', h('a.brand', { href: link([]) }, h('img', { src: 'ship.svg', alt: '' }), 'Trireme'), namespaces(everywhere !== false),
+  const sidebar = h('aside.side', h('a.brand', { href: link([]) }, h('img', { src: 'ship.svg', alt: '' }), 'Trireme'), namespaces(clusterWide !== false),
     h('button.button', { onclick: openPalette }, h('span.grow.quiet', 'Go to…'), h('kbd', 'Ctrl K')), menu(), account());
-  const shown = loaded(discovery, content);
-  const lost = outage();
-  return h('.frame', side,
-    h('main', { key: route.parts.join('/'), class: lost && 'stale' },
-      lost && notice('bad outage', h('strong', 'Data may be out of date.'), lost.code ? lost.message : 'The server is not responding.', h('span.quiet', 'Retrying…'), otherServerLinks()),
-      shown),
+  const body = loaded(discovery, content);
+  const outageError = outage();
+  return h('.frame', sidebar,
+    h('main', { key: route.parts.join('/'), class: outageError && 'stale' },
+      outageError && notice('bad outage', h('strong', 'Data may be out of date.'), outageError.code ? outageError.message : 'The server is not responding.', h('span.quiet', 'Retrying…'), otherServerLinks()),
+      body),
     palette());
 }

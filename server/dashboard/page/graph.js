@@ -22,18 +22,18 @@ export function service(host) {
 }
 
 /** Returns the graph nodes along a traffic path. */
-export const pathNodes = (way) => [workload(way.source), service(way.service), ...(way.destination.name ? [workload(way.destination)] : [])];
+export const pathNodes = (trafficPath) => [workload(trafficPath.source), service(trafficPath.service), ...(trafficPath.destination.name ? [workload(trafficPath.destination)] : [])];
 
 export function graphOf(rows, ejected) {
   const [nodes, edges] = [new Map(), new Map()];
   const getOrInsert = (map, it) => map.get(it.id) ?? map.set(it.id, { ...it, rows: [], sent: [], ejected: [], in: [], out: [] }).get(it.id);
-  const record = (way, list, item) => {
-    const passed = pathNodes(way).map((it) => getOrInsert(nodes, it));
-    if (list === 'rows') passed[0].sent.push(item);
-    passed.slice(1).forEach((to, before) => {
-      const from = passed[before];
+  const record = (trafficPath, list, item) => {
+    const hops = pathNodes(trafficPath).map((it) => getOrInsert(nodes, it));
+    if (list === 'rows') hops[0].sent.push(item);
+    hops.slice(1).forEach((to, index) => {
+      const from = hops[index];
       const edge = getOrInsert(edges, { id: `${from.id} ${to.id}`, from, to });
-      if (list === 'rows' || to === passed.at(-1)) [to, edge].forEach((it) => it[list].push(item));
+      if (list === 'rows' || to === hops.at(-1)) [to, edge].forEach((it) => it[list].push(item));
     });
   };
   rows.forEach((row) => record(row, 'rows', row));
@@ -51,26 +51,26 @@ export function graphOf(rows, ejected) {
 
 const toneOf = ({ total }) => (total.rate || total.bytesRate ? toneOfFailures(total.failures) : 'idle');
 const truncate = (text) => (text.length > MAX_LABEL_LENGTH ? `${text.slice(0, MAX_LABEL_LENGTH - 9)}…${text.slice(-8)}` : text);
-const amount = (total) => (total.tcp ? `${bytes(total.bytesRate)}/s` : rate(total.rate));
+const throughput = (total) => (total.tcp ? `${bytes(total.bytesRate)}/s` : rate(total.rate));
 
 function label({ from, rows, ejected, total }) {
   if (!rows.length) return ejected.length ? 'ejected' : '';
-  if (from.type !== 'service' || !from.total.rate || total.tcp !== from.total.tcp) return amount(total);
+  if (from.type !== 'service' || !from.total.rate || total.tcp !== from.total.tcp) return throughput(total);
   const subsets = [...new Set(rows.map((row) => row.subset))].filter(Boolean).join(', ');
   return subsets || from.out.length > 1 ? `${truncate(subsets)} ${percent(total.rate / from.total.rate)}`.trim() : '';
 }
 
-function arrow(edge, chosen) {
+function arrow(edge, selected) {
   const sign = Math.sign(edge.to.y - edge.from.y);
   const half = (sign * BOX.height) / 2;
   const points = edge.places.map(({ x, y, id }) => ({ x: x + (id && sign < 0 ? BACK_EDGE_OFFSET : 0), y }));
   const [first, second, last] = [points[0], points[1], points.at(-1)];
-  const bends = points.slice(1).map((to, before) => {
-    const from = points[before];
+  const bends = points.slice(1).map((to, index) => {
+    const from = points[index];
     const middle = (from.y + to.y) / 2;
     return `V${from.y + half}C${from.x} ${middle} ${to.x} ${middle - sign * 6} ${to.x} ${to.y - half - sign * 6}`;
   });
-  const faded = chosen && ![edge.from, edge.to].includes(chosen) ? 'faded' : '';
+  const faded = selected && ![edge.from, edge.to].includes(selected) ? 'faded' : '';
   const text = label(edge);
   const width = text.length * 6.6 + 12;
   return [
@@ -82,27 +82,27 @@ function arrow(edge, chosen) {
   ];
 }
 
-function box(node, chosen, nodesByName) {
+function box(node, selected, nodesByName) {
   const { id, type, name, namespace, total, x, y } = node;
   const { width, height } = BOX;
   const hosts = new Set(node.ejected.map((it) => it.address)).size;
-  const isForeign = namespace && (route.query.ns ? namespace !== route.query.ns : nodesByName.get(name).some((it) => it.namespace !== namespace));
-  return h('a.node', { key: id, class: `${type} ${toneOf(node)}`, href: linkHere({ at: node !== chosen && id }), 'aria-current': node === chosen, transform: `translate(${x} ${y})` },
+  const showNamespace = namespace && (route.query.ns ? namespace !== route.query.ns : nodesByName.get(name).some((it) => it.namespace !== namespace));
+  return h('a.node', { key: id, class: `${type} ${toneOf(node)}`, href: linkHere({ at: node !== selected && id }), 'aria-current': node === selected, transform: `translate(${x} ${y})` },
     h('title', [type, namespace, name].filter(Boolean).join(' ')),
     h('rect', { x: -width / 2, y: -height / 2, width, height, rx: type === 'service' ? height / 2 : 7 }),
     h('text.name', { y: -3 }, truncate(name)),
-    h('text', { y: 13 }, amount(total), total.p95 && ` · ${duration(total.p95)}`, total.failures > 0 && h('tspan', ` · ${percent(total.failures)} errors`)),
-    isForeign && h('text.place', { x: -width / 2 + 4, y: -height / 2 - 4 }, truncate(namespace)),
+    h('text', { y: 13 }, throughput(total), total.p95 && ` · ${duration(total.p95)}`, total.failures > 0 && h('tspan', ` · ${percent(total.failures)} errors`)),
+    showNamespace && h('text.place', { x: -width / 2 + 4, y: -height / 2 - 4 }, truncate(namespace)),
     type === 'workload' && node.in.length > 0 && total.mutual &&
       h('path.lock', { d: `M${-width / 2 + 7} -13h7v5h-7zm1.5 0v-2a2 2 0 0 1 4 0v2` }, h('title', 'Mutual TLS')),
     hosts > 0 && h('g.ejected', { transform: `translate(${width / 2 - 32} ${-height / 2 - 2})` },
       h('rect', { x: -36, y: -9, width: 72, height: 18, rx: 9 }), h('text', { y: 4 }, `${hosts} ejected`)));
 }
 
-export function renderGraph({ nodes, edges, width, height }, chosen) {
-  const arrows = edges.map((edge) => arrow(edge, chosen));
+export function renderGraph({ nodes, edges, width, height }, selected) {
+  const arrows = edges.map((edge) => arrow(edge, selected));
   const nodesByName = Map.groupBy(nodes, (node) => node.name);
   const style = `max-width: ${width}px; max-height: ${height}px; min-width: ${width * MIN_SCALE}px; min-height: ${height * MIN_SCALE}px`;
   return h('svg.graph', { viewBox: `0 0 ${width} ${height}`, style, 'aria-label': 'Traffic graph' },
-    h('g', arrows.map(([way]) => way)), h('g', arrows.map(([, text]) => text)), h('g', nodes.map((node) => box(node, chosen, nodesByName))));
+    h('g', arrows.map(([edgePath]) => edgePath)), h('g', arrows.map(([, text]) => text)), h('g', nodes.map((node) => box(node, selected, nodesByName))));
 }

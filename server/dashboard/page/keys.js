@@ -8,10 +8,10 @@ let previousKey;
 
 const focus = (selector) => document.querySelector(selector)?.focus();
 
-function step(by) {
+function moveFocus(offset) {
   const all = [...document.querySelectorAll('main :is(.row, a.line, .span, .node)')];
-  const at = all.findIndex((it) => it.contains(document.activeElement));
-  const next = all[at < 0 ? 0 : at + by];
+  const index = all.findIndex((it) => it.contains(document.activeElement));
+  const next = all[index < 0 ? 0 : index + offset];
   next?.focus({ preventScroll: true });
   next?.scrollIntoView({ block: 'nearest' });
 }
@@ -19,7 +19,7 @@ function step(by) {
 function actionOf({ key, target, ctrlKey, metaKey, altKey }) {
   if (target.closest('dialog')) return null;
   if (ctrlKey || metaKey || altKey) return key === 'k' && !altKey && openPalette;
-  const arrows = { ArrowDown: () => step(1), ArrowUp: () => step(-1) };
+  const arrows = { ArrowDown: () => moveFocus(1), ArrowUp: () => moveFocus(-1) };
   if (target.matches('[type=search]')) return { ...arrows, Escape: () => target.blur() }[key];
   if (target.matches('input:not([type=checkbox]), select, textarea')) return null;
   const entry = previousKey === 'g' && ENTRIES.find((it) => it.key === key);
@@ -35,7 +35,7 @@ function actionOf({ key, target, ctrlKey, metaKey, altKey }) {
   }[key];
 }
 
-export function pressed(event) {
+export function handleKeyDown(event) {
   const action = actionOf(event);
   if (!action) return;
   event.preventDefault();

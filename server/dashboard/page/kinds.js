@@ -22,7 +22,7 @@ export function discover() {
         const root = group ? `/apis/${group}/${version}` : `/api/${version}`;
         const scales = subresources?.some((it) => it.subresource === 'scale');
         const name = responseKind?.kind ?? plural;
-        const title = [...plural].map((letter, at) => (name[at]?.toLowerCase() === letter ? name[at] : letter)).join('');
+        const title = [...plural].map((letter, index) => (name[index]?.toLowerCase() === letter ? name[index] : letter)).join('');
         kinds.set(id, { id, group, plural, root, name, title, scales, namespaced: scope === 'Namespaced' });
       }
     }

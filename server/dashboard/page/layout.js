@@ -25,37 +25,37 @@ function rank(nodes) {
 
 /** Moves the items of a layer as close as possible to their neighbours on one side without overlapping. */
 function align(layer, side) {
-  for (const place of layer) place.wanted = place[side].length ? sum(place[side], (it) => it.x) / place[side].length : place.x;
+  for (const vertex of layer) vertex.wanted = vertex[side].length ? sum(vertex[side], (it) => it.x) / vertex[side].length : vertex.x;
   layer.sort((a, b) => a.wanted - b.wanted);
   const blocks = [];
   let offset = 0;
-  for (const place of layer) {
-    place.offset = offset + place.width / 2;
-    offset += place.width + GAP.across;
-    let places = [place];
-    const shift = () => sum(places, (it) => it.wanted - it.offset) / places.length;
-    while (blocks.at(-1)?.shift > shift()) places = [...blocks.pop().places, ...places];
-    blocks.push({ places, shift: shift() });
+  for (const vertex of layer) {
+    vertex.offset = offset + vertex.width / 2;
+    offset += vertex.width + GAP.across;
+    let vertices = [vertex];
+    const shift = () => sum(vertices, (it) => it.wanted - it.offset) / vertices.length;
+    while (blocks.at(-1)?.shift > shift()) vertices = [...blocks.pop().places, ...vertices];
+    blocks.push({ places: vertices, shift: shift() });
   }
-  for (const { places, shift } of blocks) places.forEach((it) => (it.x = shift + it.offset));
+  for (const { places: vertices, shift } of blocks) vertices.forEach((it) => (it.x = shift + it.offset));
 }
 
 /** Sets the centre (`x`, `y`) of each node and the waypoints (`places`) of each edge. Returns the size of the graph. */
 export function layOut(nodes, edges) {
   rank(nodes);
   const layers = [];
-  const put = (place, width) => {
-    (layers[place.layer] ??= []).push(place);
-    return Object.assign(place, { width, x: 0, y: GAP.across + BOX.height / 2 + place.layer * (BOX.height + GAP.down), above: [], below: [] });
+  const addVertex = (vertex, width) => {
+    (layers[vertex.layer] ??= []).push(vertex);
+    return Object.assign(vertex, { width, x: 0, y: GAP.across + BOX.height / 2 + vertex.layer * (BOX.height + GAP.down), above: [], below: [] });
   };
-  nodes.forEach((node) => put(node, BOX.width));
+  nodes.forEach((node) => addVertex(node, BOX.width));
   for (const edge of edges) {
     const [upper, lower] = [edge.from, edge.to].sort((a, b) => a.layer - b.layer);
-    const lanes = Array.from({ length: lower.layer - upper.layer - 1 }, (_, step) => put({ layer: upper.layer + step + 1 }, LANE));
+    const lanes = Array.from({ length: lower.layer - upper.layer - 1 }, (_, step) => addVertex({ layer: upper.layer + step + 1 }, LANE));
     edge.places = [upper, ...lanes, lower];
-    edge.places.slice(1).forEach((place, before) => {
-      place.above.push(edge.places[before]);
-      edge.places[before].below.push(place);
+    edge.places.slice(1).forEach((vertex, index) => {
+      vertex.above.push(edge.places[index]);
+      edge.places[index].below.push(vertex);
     });
     if (upper !== edge.from) edge.places.reverse();
   }

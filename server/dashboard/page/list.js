@@ -38,17 +38,17 @@ function columnOf(id, name, names) {
 export function objectTable(id, namespace, selectors = {}, filter = '') {
   const kind = kinds.get(id);
   const state = rows(pathOf(id, namespace), selectors);
-  const used = ['pods', 'nodes'].includes(id) && usage(id, namespace, selectors.labelSelector);
+  const usageByName = ['pods', 'nodes'].includes(id) && usage(id, namespace, selectors.labelSelector);
   return loaded(state, (items) => {
     const names = (state.columns ?? []).filter((it) => !it.priority || route.query.wide || DEFAULT_WIDE_COLUMNS.includes(it.name)).map((it) => it.name);
     const columns = names.map((name) => columnOf(id, name, names));
     if (kind.namespaced && !namespace) columns.splice(1, 0, { name: 'Namespace', text: (row) => row.metadata.namespace });
-    for (const [name, format] of used ? [['CPU', cores], ['Memory', bytes]] : []) {
-      const number = (row) => used.get(nameOf(row))?.[name.toLowerCase()] ?? -1;
+    for (const [name, format] of usageByName ? [['CPU', cores], ['Memory', bytes]] : []) {
+      const number = (row) => usageByName.get(nameOf(row))?.[name.toLowerCase()] ?? -1;
       columns.push({ name, number, text: (row) => (number(row) < 0 ? '' : format(number(row))) });
     }
     return table({
-      name: kind.plural, items, columns, filter, stamp: used, none: `No ${kind.title} found`,
+      name: kind.plural, items, columns, filter, stamp: usageByName, none: `No ${kind.title} found`,
       sort: 'Name', key: nameOf, href: (row) => linkTo(id, row.metadata),
     });
   });
@@ -56,11 +56,11 @@ export function objectTable(id, namespace, selectors = {}, filter = '') {
 
 export function list(kind) {
   const { ns, q } = route.query;
-  const [title, family] = Object.entries(KIND_GROUPS).find(([, ids]) => ids.includes(kind.id)) ?? [kind.title];
-  const number = rows(pathOf(kind.id, ns)).value?.length;
+  const [title, groupIds] = Object.entries(KIND_GROUPS).find(([, ids]) => ids.includes(kind.id)) ?? [kind.title];
+  const itemCount = rows(pathOf(kind.id, ns)).value?.length;
   return [
-    heading(title, h('span.quiet.grow', number?.toLocaleString('en')), toggle('wide', 'All columns'), search('Filter by text or label')),
-    family && tabs(family.filter((id) => kinds.has(id)).map((id) => [kinds.get(id).title, link([id]), id === kind.id])),
+    heading(title, h('span.quiet.grow', itemCount?.toLocaleString('en')), toggle('wide', 'All columns'), search('Filter by text or label')),
+    groupIds && tabs(groupIds.filter((id) => kinds.has(id)).map((id) => [kinds.get(id).title, link([id]), id === kind.id])),
     h('.card.fill', objectTable(kind.id, ns, {}, q)),
   ];
 }

@@ -5,7 +5,7 @@ const BATCH_INTERVAL_MS = 150;
 
 const states = new Map();
 let usedKeys = new Set();
-let drawing;
+let render;
 let frame = 0;
 let batchTimer = 0;
 
@@ -26,7 +26,7 @@ export const outage = () => [...usedKeys].map((key) => states.get(key).state.out
 function drawNow() {
   frame = 0;
   usedKeys = new Set();
-  drawing();
+  render();
   for (const [key, { controller }] of states) {
     if (usedKeys.has(key)) continue;
     states.delete(key);
@@ -51,7 +51,7 @@ export function assign(state, changes) {
 }
 
 export function drawBy(draw) {
-  drawing = draw;
+  render = draw;
   redraw();
 }
 

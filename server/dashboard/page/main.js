@@ -3,10 +3,10 @@
 import { session } from './api.js';
 import { draw } from './dom.js';
 import { frame } from './frame.js';
-import { pressed } from './keys.js';
+import { handleKeyDown } from './keys.js';
 import { drawBy, redraw } from './live.js';
 import { readRoute } from './route.js';
-import { enter, signIn } from './signin.js';
+import { submitToken, signIn } from './signin.js';
 
 /** Render interval that keeps ages current when nothing else changes. */
 const TICK_MS = 1000;
@@ -16,12 +16,12 @@ function onNavigate() {
   if (token) history.replaceState(null, '', '#/');
   // Accept a token only in the local link printed by `trireme dashboard`. A link to a server could otherwise sign
   // the user in to another account without their knowledge.
-  if (token && location.protocol === 'http:') enter(token);
+  if (token && location.protocol === 'http:') submitToken(token);
   readRoute();
 }
 
 addEventListener('hashchange', onNavigate);
-addEventListener('keydown', pressed);
+addEventListener('keydown', handleKeyDown);
 addEventListener('resize', redraw);
 setInterval(redraw, TICK_MS);
 onNavigate();

@@ -18,9 +18,9 @@ function sumByKey(maps) {
 export function total(all) {
   const rows = all.every((row) => row.tcp) ? all : all.filter((row) => !row.tcp);
   const buckets = sumByKey(rows.map((row) => row.counts.durations)).sort(([a], [b]) => a - b);
-  const quantile = (share) => {
-    let left = share * sum(buckets, ([, number]) => number);
-    const found = buckets.find(([, number]) => (left -= number) <= 0);
+  const quantile = (fraction) => {
+    let remaining = fraction * sum(buckets, ([, number]) => number);
+    const found = buckets.find(([, number]) => (remaining -= number) <= 0);
     return found && 2 ** ((Number(found[0]) + 0.5) / BUCKETS_PER_DOUBLING) / 1000;
   };
   const number = sum(rows, (row) => row.counts.total);
@@ -28,7 +28,7 @@ export function total(all) {
     rate: sum(rows, (row) => row.rate),
     bytesRate: sum(all, (row) => row.bytes_rate),
     failures: number && sum(rows, (row) => row.counts.failed) / number,
-    outcomes: sumByKey(rows.map((row) => row.counts.outcomes)).map(([outcome, some]) => [outcome, some / number]).sort(),
+    outcomes: sumByKey(rows.map((row) => row.counts.outcomes)).map(([outcome, occurrences]) => [outcome, occurrences / number]).sort(),
     tcp: rows.length > 0 && rows.every((row) => row.tcp),
     mutual: all.length > 0 && all.every((row) => row.mutual),
     p50: quantile(0.5),

@@ -8,11 +8,11 @@ import { linkTo, linkToReference, pathOf } from './kinds.js';
 import { objectTable } from './list.js';
 import { use } from './live.js';
 import { logs } from './logs.js';
-import { badge, card, empty, facts, heading, loaded, tabs } from './components.js';
+import { badge, card, empty, detailList, heading, loaded, tabs } from './components.js';
 import { containers, podDiagnostics } from './pod.js';
 import { link, route } from './route.js';
 import { shell } from './shell.js';
-import { may, objects, once, poll } from './watch.js';
+import { isAuthorized, objects, once, poll } from './watch.js';
 import { age, bytes, quantity } from './format.js';
 
 const chips = (texts = []) => texts.map((text) => h('span.chip', text));
@@ -64,7 +64,7 @@ function summary(object, kind) {
   return [
     kind.id === 'pods' && podDiagnostics(object),
     h('.pair',
-      card(kind.name, facts({
+      card(kind.name, detailList({
         Age: age(creationTimestamp),
         Deletion: deletionTimestamp && badge('wait', finalizers?.length ? `waiting for ${finalizers.join(', ')}` : 'terminating'),
         Owner: ownerReferences?.map((it) => h('a', { href: linkToReference({ ...it, namespace }) }, `${it.kind} ${it.name} `)),
@@ -80,17 +80,17 @@ function summary(object, kind) {
 
 function manifest({ metadata: { namespace, name, resourceVersion } }, kind) {
   const path = pathOf(kind.id, namespace, name);
-  const newest = once(path, { accept: 'application/yaml', key: resourceVersion });
-  const shown = use(`manifest ${path}`);
+  const latest = once(path, { accept: 'application/yaml', key: resourceVersion });
+  const rendered = use(`manifest ${path}`);
   const line = (text) => {
     const [, indent, key, rest] = /^([\s-]*)([\w./-]+:(?= |$))?(.*)$/s.exec(text);
     return h('', indent, h('span.key', key), rest, '\n');
   };
-  if (newest.value && newest.value !== shown.text) {
-    const lines = newest.value.replace(/^ {2}managedFields:\n( {2}[- ] .*\n)*/m, '').split('\n');
-    Object.assign(shown, { text: newest.value, value: h('pre.text', { tabindex: 0 }, lines.map(line)) });
+  if (latest.value && latest.value !== rendered.text) {
+    const lines = latest.value.replace(/^ {2}managedFields:\n( {2}[- ] .*\n)*/m, '').split('\n');
+    Object.assign(rendered, { text: latest.value, value: h('pre.text', { tabindex: 0 }, lines.map(line)) });
   }
-  return h('.card.fill', loaded(shown.value ? shown : newest, (text) => text));
+  return h('.card.fill', loaded(rendered.value ? rendered : latest, (text) => text));
 }
 
 /**
@@ -106,13 +106,13 @@ export function object(kind, namespace, name) {
   const state = watchObject(kind, namespace, name);
   const found = state.value && { kind: kind.name, spec: {}, status: {}, ...state.value };
   const isPod = kind.id === 'pods';
-  const offers = (verb, subresource) => isPod && may(verb, kind, { namespace, name, subresource }) !== false;
-  const views = [['Summary', summary], offers('get', 'log') && ['Logs', logs], offers('create', 'exec') && ['Shell', shell], ['YAML', manifest]].filter(Boolean);
+  const canAccess = (verb, subresource) => isPod && isAuthorized(verb, kind, { namespace, name, subresource }) !== false;
+  const views = [['Summary', summary], canAccess('get', 'log') && ['Logs', logs], canAccess('create', 'exec') && ['Shell', shell], ['YAML', manifest]].filter(Boolean);
   const [current, view] = views.find(([title]) => title.toLowerCase() === route.query.tab) ?? views[0];
-  const tapped = isPod ? { pod: name } : /^(deployments|statefulsets|daemonsets)\.apps$/.test(kind.id) && { workload: name };
+  const tapFilter = isPod ? { pod: name } : /^(deployments|statefulsets|daemonsets)\.apps$/.test(kind.id) && { workload: name };
   return [
     h('.crumbs', h('a', { href: link([kind.id]) }, kind.title), namespace && [' / ', h('a', { href: link([kind.id], { ns: namespace }) }, namespace)]),
-    heading(name, h('.grow'), tapped && h('a.button', { href: link(['requests'], { ns: namespace, ...tapped }) }, 'Requests'), found && actions(found, kind)),
+    heading(name, h('.grow'), tapFilter && h('a.button', { href: link(['requests'], { ns: namespace, ...tapFilter }) }, 'Requests'), found && actions(found, kind)),
     tabs(views.map(([title]) => [title, link(route.parts, { tab: title.toLowerCase(), container: route.query.container }), title === current])),
     loaded(state, () => (found ? view(found, kind) : empty(`${kind.name} ${name} not found`, h('p', 'It will appear here when it is created.')))),
   ];

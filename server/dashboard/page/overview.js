@@ -21,14 +21,14 @@ const isReady = (node) => node.status?.conditions?.some((it) => it.type === 'Rea
 /** Renders a summary tile, or nothing if the user may not read its data. */
 function tile(title, view, state, describe) {
   if (state.error) return null;
-  const [figure, tone, remark] = state.value ? describe(state.value) : ['–', 'idle', 'Loading…'];
-  return h('a.card.tile', { href: link([view]) }, h('span.quiet', title), h('strong', figure), badge(tone, remark));
+  const [headline, tone, statusText] = state.value ? describe(state.value) : ['–', 'idle', 'Loading…'];
+  return h('a.card.tile', { href: link([view]) }, h('span.quiet', title), h('strong', headline), badge(tone, statusText));
 }
 
-function share(all, isHealthy, otherwise) {
+function healthSummary(all, isHealthy, unhealthyLabel) {
   const healthy = all.filter(isHealthy).length;
   if (!all.length) return [0, 'idle', 'None'];
-  return [`${healthy} / ${all.length}`, ...(healthy < all.length ? ['wait', `${all.length - healthy} ${otherwise}`] : ['good', 'All healthy'])];
+  return [`${healthy} / ${all.length}`, ...(healthy < all.length ? ['wait', `${all.length - healthy} ${unhealthyLabel}`] : ['good', 'All healthy'])];
 }
 
 function requests({ found }) {
@@ -45,28 +45,28 @@ function unhealthyPods(pods) {
       h('span.grow', h('span.quiet', `${pod.metadata.namespace} / `), pod.metadata.name),
       badge(toneOfRow(pod), pod.cells.Status === 'Running' ? `${pod.cells.Ready} ready` : pod.cells.Status),
       h('span.quiet', age(pod.metadata.creationTimestamp)));
-  return [all.slice(0, MAX_UNHEALTHY).map(line), more(all.length - MAX_UNHEALTHY, link(['pods'], { 'sort-pods': 'Status' }))];
+  return [all.slice(0, MAX_UNHEALTHY).map(line), moreLink(all.length - MAX_UNHEALTHY, link(['pods'], { 'sort-pods': 'Status' }))];
 }
 
-const more = (number, href) => number > 0 && h('a.line.quiet', { href }, `and ${number.toLocaleString('en')} more`);
+const moreLink = (number, href) => number > 0 && h('a.line.quiet', { href }, `and ${number.toLocaleString('en')} more`);
 
 function nodeList(nodes, pods) {
-  const used = usage('nodes');
-  const podsOn = Map.groupBy(pods, (pod) => pod.cells.Node);
+  const usageByName = usage('nodes');
+  const podsByNode = Map.groupBy(pods, (pod) => pod.cells.Node);
   const line = (node) => {
-    const own = podsOn.get(node.metadata.name) ?? [];
+    const nodePods = podsByNode.get(node.metadata.name) ?? [];
     const gauge = (label, format) => {
-      const [now, most] = [used?.get(nameOf(node)), node.status?.allocatable].map((it) => it?.[label.toLowerCase()]);
-      return now >= 0 && h('span.gauge', `${label} ${format(now)}`, meter(now / quantity(most)));
+      const [current, allocatable] = [usageByName?.get(nameOf(node)), node.status?.allocatable].map((it) => it?.[label.toLowerCase()]);
+      return current >= 0 && h('span.gauge', `${label} ${format(current)}`, meter(current / quantity(allocatable)));
     };
     const dot = (pod) => h('a', { class: toneOfRow(pod), href: linkTo('pods', pod.metadata), tabindex: -1, title: `${nameOf(pod)}: ${pod.cells.Status}` });
     return h('.line.machine',
       h('a', { href: linkTo('nodes', node.metadata) }, node.metadata.name),
-      isReady(node) ? h('span.quiet', count(own.length, 'pod')) : badge('bad', 'NotReady'),
-      h('.grow'), gauge('CPU', cores), gauge('Memory', bytes), h('.dots', own.slice(0, MAX_DOTS).map(dot)));
+      isReady(node) ? h('span.quiet', count(nodePods.length, 'pod')) : badge('bad', 'NotReady'),
+      h('.grow'), gauge('CPU', cores), gauge('Memory', bytes), h('.dots', nodePods.slice(0, MAX_DOTS).map(dot)));
   };
-  const shown = nodes.toSorted((a, b) => isReady(a) - isReady(b)).slice(0, MAX_NODES);
-  return nodes.length ? [shown.map(line), more(nodes.length - MAX_NODES, link(['nodes']))] : empty('No node has joined');
+  const visible = nodes.toSorted((a, b) => isReady(a) - isReady(b)).slice(0, MAX_NODES);
+  return nodes.length ? [visible.map(line), moreLink(nodes.length - MAX_NODES, link(['nodes']))] : empty('No node has joined');
 }
 
 /** Lists warning events, except scheduling and startup probe failures of pods that have since become healthy. */
@@ -84,8 +84,8 @@ export function overview() {
     heading('Overview'),
     h('.tiles',
       tile('Servers', 'servers', serverHealth(), (all) => [`${sum(all, (it) => +it.healthy)} / ${all.length}`, ...quorum(all)]),
-      tile('Nodes', 'nodes', nodes, (all) => share(all, isReady, 'not ready')),
-      tile('Pods', 'pods', pods, (all) => share(all, (it) => !isUnhealthy(it), 'pending or failing')),
+      tile('Nodes', 'nodes', nodes, (all) => healthSummary(all, isReady, 'not ready')),
+      tile('Pods', 'pods', pods, (all) => healthSummary(all, (it) => !isUnhealthy(it), 'pending or failing')),
       tile('Mesh requests', 'traffic', trafficOf(ns), requests)),
     h('.pair', card('Needs attention', loaded(pods, unhealthyPods)), !nodes.error && card('Nodes', loaded(nodes, (all) => nodeList(all, pods.value ?? [])))),
     card('Warnings', warnings(ns, pods.value ?? [])),

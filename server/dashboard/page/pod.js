@@ -2,9 +2,9 @@
 
 import { h } from './dom.js';
 import { eventsOf, timeOf } from './events.js';
-import { toneOfWord } from './health.js';
-import { badge, card, choice, notice } from './components.js';
-import { linkHere, refine, route } from './route.js';
+import { toneOfStatus } from './health.js';
+import { badge, card, dropdown, notice } from './components.js';
+import { linkHere, updateQuery, route } from './route.js';
 import { table } from './table.js';
 import { poll, dashboardApi } from './watch.js';
 import { count } from './format.js';
@@ -21,24 +21,24 @@ function containersOf({ spec, status }) {
 }
 
 /** Returns the container selected in the URL (or kubectl's default container) and a container selector. */
-export function chosenContainer(pod) {
+export function selectedContainer(pod) {
   const all = containersOf(pod);
   const name = route.query.container ?? pod.metadata.annotations?.['kubectl.kubernetes.io/default-container'];
-  const chosen = all.find((it) => it.name === name) ?? all[0];
-  return [chosen, choice('Container', chosen.name, all.map((it) => [it.name]), (container) => refine({ container }))];
+  const selected = all.find((it) => it.name === name) ?? all[0];
+  return [selected, dropdown('Container', selected.name, all.map((it) => [it.name]), (container) => updateQuery({ container }))];
 }
 
 export function containers(pod) {
-  const word = ({ state, ready }) => (state.running ? (ready ? 'Running' : 'Not ready') : ((state.waiting ?? state.terminated)?.reason ?? 'Waiting'));
-  const amounts = (map = {}) => Object.entries(map).map((pair) => pair.join(' ')).join(', ');
+  const statusText = ({ state, ready }) => (state.running ? (ready ? 'Running' : 'Not ready') : ((state.waiting ?? state.terminated)?.reason ?? 'Waiting'));
+  const formatResources = (map = {}) => Object.entries(map).map((pair) => pair.join(' ')).join(', ');
   const href = (it) => linkHere({ tab: 'logs', container: it.name });
   const columns = [
     { name: 'Name', text: (it) => it.name, show: (it) => h('a', { href: href(it) }, it.name) },
-    { name: 'State', text: word, show: (it) => badge(toneOfWord(word(it)), word(it)) },
+    { name: 'State', text: statusText, show: (it) => badge(toneOfStatus(statusText(it)), statusText(it)) },
     { name: 'Restarts', text: (it) => it.restartCount ?? 0 },
     { name: 'Image', text: (it) => it.image, wide: true },
-    { name: 'Requests', text: (it) => amounts(it.resources?.requests) },
-    { name: 'Limits', text: (it) => amounts(it.resources?.limits) },
+    { name: 'Requests', text: (it) => formatResources(it.resources?.requests) },
+    { name: 'Limits', text: (it) => formatResources(it.resources?.limits) },
   ];
   return card('Containers', table({ name: 'containers', items: containersOf(pod), columns, href, key: (it) => it.name }));
 }
@@ -58,10 +58,10 @@ function placement({ metadata: { namespace, name } }, message) {
 }
 
 function containerProblem({ name, state: { waiting, terminated }, lastState }) {
-  const ended = terminated ?? lastState?.terminated;
+  const termination = terminated ?? lastState?.terminated;
   if (waiting ? waiting.reason === 'PodInitializing' : !terminated?.exitCode) return null;
   return h('p', h('span.chip', name), waiting && `${[waiting.reason, waiting.message].filter(Boolean).join(': ')}. `,
-    ended && [`Exited with code ${ended.exitCode} (${ended.reason}). `, h('a', { href: linkHere({ tab: 'logs', container: name }) }, 'View logs')]);
+    termination && [`Exited with code ${termination.exitCode} (${termination.reason}). `, h('a', { href: linkHere({ tab: 'logs', container: name }) }, 'View logs')]);
 }
 
 export function podDiagnostics(pod) {

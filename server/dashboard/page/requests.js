@@ -18,7 +18,7 @@ export const reporterOf = (call) => (call.inbound ? call.destination : call.sour
 
 export const responseBadge = (call) => badge(call.failed ? 'bad' : toneOfOutcome(call.outcome), call.outcome);
 
-export const remarksOn = (call) =>
+export const describeCall = (call) =>
   [describeFlags(call.outcome), call.details !== 'via_upstream' && call.details, call.attempts > 1 && `${call.attempts} attempts`].filter(Boolean).join(' · ');
 
 const COLUMNS = [
@@ -27,8 +27,8 @@ const COLUMNS = [
   { name: 'From', text: (it) => it.source.name || it.address },
   { name: 'To', text: (it) => it.destination.name || it.address },
   {
-    name: 'Request', wide: true, text: (it) => `${it.method} ${it.authority}${it.path} ${remarksOn(it)}`,
-    show: (it) => [`${it.method} `, h('span.quiet', it.authority), `${it.path} `, h('em.quiet', remarksOn(it))],
+    name: 'Request', wide: true, text: (it) => `${it.method} ${it.authority}${it.path} ${describeCall(it)}`,
+    show: (it) => [`${it.method} `, h('span.quiet', it.authority), `${it.path} `, h('em.quiet', describeCall(it))],
   },
   { name: 'Response', text: (it) => it.outcome, show: responseBadge },
   { name: 'Duration', text: (it) => duration(it.duration_us / 1000), number: (it) => it.duration_us },

@@ -1,6 +1,6 @@
 // Routing. All view state is in the URL, such as `#/pods/shop/web-0?tab=logs`, so that links can be shared.
 
-import { address } from './api.js';
+import { buildUrl } from './api.js';
 import { redraw } from './live.js';
 
 export const route = { parts: [], query: {} };
@@ -23,7 +23,7 @@ export function readRoute() {
 
 /** Builds a link that keeps the selected namespace. */
 export const link = (parts, query) =>
-  address(`#/${parts.filter(Boolean).map(encodeURIComponent).join('/')}`, { ns: route.query.ns, ...query });
+  buildUrl(`#/${parts.filter(Boolean).map(encodeURIComponent).join('/')}`, { ns: route.query.ns, ...query });
 
 export const linkHere = (changes) => link(route.parts, { ...route.query, ...changes });
 
@@ -32,7 +32,7 @@ export function go(target) {
 }
 
 /** Updates query parameters without adding a browser history entry. */
-export function refine(changes) {
+export function updateQuery(changes) {
   history.replaceState(null, '', linkHere(changes));
   readRoute();
 }

@@ -14,7 +14,7 @@ const SGR_ATTRIBUTES = {
   27: { inverse: false }, 39: { foreground: null }, 49: { background: null },
 };
 
-const clamp = (value, least, most) => Math.max(least, Math.min(most, value));
+const clamp = (value, min, max) => Math.max(min, Math.min(max, value));
 
 function colour(number) {
   if (number < 16) return `#${BASIC[number]}`;
@@ -22,7 +22,7 @@ function colour(number) {
   return `rgb(${[36, 6, 1].map((step) => (number > 231 ? (number - 232) * 10 + 8 : level(step) && level(step) * 40 + 55))})`;
 }
 
-function restyled(style, codes) {
+function applySgr(style, codes) {
   while (codes.length) {
     const code = codes.shift();
     const [tens, ones] = [Math.floor(code / 10), code % 10];
@@ -61,17 +61,17 @@ export class Screen {
     this.#move(this.x, this.y);
   }
 
-  write(more) {
-    const text = this.#rest + more;
+  write(chunk) {
+    const text = this.#rest + chunk;
     this.#rest = '';
-    for (let at = 0; at < text.length;) {
-      TOKEN.lastIndex = at;
-      const [whole, marker, numbers, final, escaped, character] = TOKEN.exec(text) ?? [];
-      if (!whole && text.length - at < MAX_SEQUENCE && UNFINISHED.test(text.slice(at))) {
-        this.#rest = text.slice(at);
+    for (let index = 0; index < text.length;) {
+      TOKEN.lastIndex = index;
+      const [match, marker, numbers, final, escaped, character] = TOKEN.exec(text) ?? [];
+      if (!match && text.length - index < MAX_SEQUENCE && UNFINISHED.test(text.slice(index))) {
+        this.#rest = text.slice(index);
         return;
       }
-      at += whole?.length ?? 1;
+      index += match?.length ?? 1;
       if (character) this.#character(character);
       else if (escaped) this.#escape(escaped);
       else if (final && !marker) this.#control(final, numbers.split(/[;:]+/).map(Number));
@@ -89,10 +89,10 @@ export class Screen {
     if (!this.#main && this.history.push(line) > MAX_HISTORY) this.history.shift();
   }
 
-  /** Scrolls the lines from `top` to the end of the scroll region up, or down if `by` is negative. */
-  #scroll(top, by) {
-    const [from, to] = by > 0 ? [top, this.bottom] : [this.bottom, top];
-    for (let left = Math.min(Math.abs(by), this.bottom - top + 1); left > 0; left--) {
+  /** Scrolls the lines from `top` to the end of the scroll region up, or down if `amount` is negative. */
+  #scroll(top, amount) {
+    const [from, to] = amount > 0 ? [top, this.bottom] : [this.bottom, top];
+    for (let remaining = Math.min(Math.abs(amount), this.bottom - top + 1); remaining > 0; remaining--) {
       this.lines.splice(from, 1);
       this.lines.splice(to, 0, this.#blanks());
     }
@@ -140,40 +140,40 @@ export class Screen {
     const { y, width, height } = this;
     const x = Math.min(this.x, width - 1);
     const [first, second] = numbers;
-    const by = first || 1;
-    const cells = Math.min(by, width - x);
+    const amount = first || 1;
+    const cells = Math.min(amount, width - x);
     const line = this.lines[y];
     const erase = (from, to) => line.fill(this.#blanks(1)[0], from, to);
     switch (final) {
-      case 'A': return this.#move(x, y - by);
-      case 'B': return this.#move(x, y + by);
-      case 'C': return this.#move(x + by, y);
-      case 'D': return this.#move(x - by, y);
-      case 'E': return this.#move(0, y + by);
-      case 'F': return this.#move(0, y - by);
-      case 'G': return this.#move(by - 1, y);
-      case 'd': return this.#move(x, by - 1);
-      case 'H': case 'f': return this.#move((second || 1) - 1, by - 1);
+      case 'A': return this.#move(x, y - amount);
+      case 'B': return this.#move(x, y + amount);
+      case 'C': return this.#move(x + amount, y);
+      case 'D': return this.#move(x - amount, y);
+      case 'E': return this.#move(0, y + amount);
+      case 'F': return this.#move(0, y - amount);
+      case 'G': return this.#move(amount - 1, y);
+      case 'd': return this.#move(x, amount - 1);
+      case 'H': case 'f': return this.#move((second || 1) - 1, amount - 1);
       case 'J':
         if (first === 3) return this.history.splice(0);
-        this.lines = this.lines.map((it, at) => ((at < y && first > 0) || (at > y && first !== 1) ? this.#blanks() : it));
+        this.lines = this.lines.map((it, index) => ((index < y && first > 0) || (index > y && first !== 1) ? this.#blanks() : it));
         return this.#control('K', numbers);
       case 'K': return erase(first ? 0 : x, first === 1 ? x + 1 : width);
-      case 'X': return erase(x, x + by);
+      case 'X': return erase(x, x + amount);
       case 'P': line.copyWithin(x, x + cells); return erase(width - cells, width);
       case '@': line.copyWithin(x + cells, x); return erase(x, x + cells);
       case 'b': return Array(cells).fill(line[x - 1]?.[0] ?? ' ').forEach((it) => this.#character(it));
-      case 'L': return this.#scroll(y, -by);
-      case 'M': return this.#scroll(y, by);
-      case 'S': return this.#scroll(this.top, by);
-      case 'T': return this.#scroll(this.top, -by);
-      case 'm': return (this.style = restyled(this.style, numbers));
+      case 'L': return this.#scroll(y, -amount);
+      case 'M': return this.#scroll(y, amount);
+      case 'S': return this.#scroll(this.top, amount);
+      case 'T': return this.#scroll(this.top, -amount);
+      case 'm': return (this.style = applySgr(this.style, numbers));
       case 'n': return first === 6 && this.reply(`\x1b[${y + 1};${x + 1}R`);
       case 's': return this.#escape('7');
       case 'u': return this.#escape('8');
       case 'r':
         this.bottom = clamp((second || height) - 1, 0, height - 1);
-        this.top = clamp(by - 1, 0, this.bottom);
+        this.top = clamp(amount - 1, 0, this.bottom);
         return this.#move(0, 0);
     }
   }

@@ -1,7 +1,7 @@
 // Raft status: leader, replication lag and failure tolerance.
 
 import { h } from './dom.js';
-import { badge, card, facts, heading, loaded, notice } from './components.js';
+import { badge, card, detailList, heading, loaded, notice } from './components.js';
 import { poll, dashboardApi } from './watch.js';
 import { count } from './format.js';
 
@@ -22,25 +22,25 @@ export const otherServerLinks = () =>
 export function quorum(servers) {
   const voters = servers.filter((it) => it.voter);
   const healthy = voters.filter((it) => it.healthy);
-  const spare = healthy.length - (Math.floor(voters.length / 2) + 1);
-  if (spare < 0) return ['bad', 'No quorum'];
+  const failureTolerance = healthy.length - (Math.floor(voters.length / 2) + 1);
+  if (failureTolerance < 0) return ['bad', 'No quorum'];
   if (!servers.some((it) => it.role === 'leader')) return ['bad', 'No leader'];
   const tone = healthy.length < voters.length ? 'wait' : 'good';
-  return [tone, spare ? `Tolerates ${count(spare, 'server failure')}` : 'No failure tolerance'];
+  return [tone, failureTolerance ? `Tolerates ${count(failureTolerance, 'server failure')}` : 'No failure tolerance'];
 }
 
-function server(it, newest) {
-  const number = (value) => value.toLocaleString('en');
+function server(it, maxAppliedIndex) {
+  const formatNumber = (value) => value.toLocaleString('en');
   return card([h('span.grow', it.name), badge(it.healthy ? (it.role === 'leader' ? 'good' : 'idle') : 'bad', it.term ? it.role : 'unreachable')],
-    facts({
+    detailList({
       Address: it.address + (it.asked ? ' (connected)' : ''),
       Error: it.message,
       ...(it.term && {
-        Term: number(it.term),
-        'Last log index': number(it.last_log_index),
-        'Applied index': number(it.applied_index),
-        Lag: count(newest - it.applied_index, 'entry', 'entries'),
-        Revision: number(it.revision),
+        Term: formatNumber(it.term),
+        'Last log index': formatNumber(it.last_log_index),
+        'Applied index': formatNumber(it.applied_index),
+        Lag: count(maxAppliedIndex - it.applied_index, 'entry', 'entries'),
+        Revision: formatNumber(it.revision),
         Version: it.program,
       }),
     }));
@@ -51,10 +51,10 @@ export const servers = () => [
   loaded(serverHealth(), (all) => {
     const [tone, text] = quorum(all);
     const voters = all.filter((it) => it.voter).length;
-    const newest = Math.max(...all.map((it) => it.applied_index));
+    const maxAppliedIndex = Math.max(...all.map((it) => it.applied_index));
     return [
       notice(tone, h('strong', `${text}. `), `Quorum requires ${Math.floor(voters / 2) + 1} of ${count(voters, 'voter')}.`),
-      h('.tiles.large', all.map((it) => server(it, newest))),
+      h('.tiles.large', all.map((it) => server(it, maxAppliedIndex))),
     ];
   }),
 ];

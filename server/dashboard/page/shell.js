@@ -1,11 +1,11 @@
 // Container shell over the `kubectl exec` WebSocket protocol. Opening a link never starts a shell without a click.
 
-import { address, socket } from './api.js';
+import { buildUrl, socket } from './api.js';
 import { h } from './dom.js';
 import { pathOf } from './kinds.js';
 import { assign, redraw, use } from './live.js';
 import { empty, tailing } from './components.js';
-import { chosenContainer } from './pod.js';
+import { selectedContainer } from './pod.js';
 import { Screen } from './screen.js';
 
 const [INPUT, STATUS, SIZE] = [0, 3, 4];
@@ -50,8 +50,8 @@ function sequence({ key, ctrlKey, altKey, metaKey, shiftKey, isComposing }, scre
 }
 
 function span({ text, isCursor, style: { foreground, background, inverse, bold, underlined } }) {
-  const [front, back] = inverse ? [background ?? 'var(--screen)', foreground ?? 'var(--glow)'] : [foreground, background];
-  const style = [front && `color: ${front}`, back && `background: ${back}`, bold && 'font-weight: bold', underlined && 'text-decoration: underline'];
+  const [textColour, fillColour] = inverse ? [background ?? 'var(--screen)', foreground ?? 'var(--glow)'] : [foreground, background];
+  const style = [textColour && `color: ${textColour}`, fillColour && `background: ${fillColour}`, bold && 'font-weight: bold', underlined && 'text-decoration: underline'];
   return h('span', { class: isCursor && 'cursor', style: style.filter(Boolean).join(';') }, text);
 }
 
@@ -82,7 +82,7 @@ function terminal(state) {
     send(SIZE, size);
     assign(state, { size });
   };
-  const entered = ({ target, isComposing }) => {
+  const onInput = ({ target, isComposing }) => {
     if (isComposing) return;
     type(target.value);
     target.value = '';
@@ -94,8 +94,8 @@ function terminal(state) {
       h('', screen.history.map((cells) => (cells.shown ??= line(cells, -1, cells)))),
       screen.lines.map((cells, y) => line(cells, cursorIn(y)))),
     connection && h('textarea', {
-      'aria-label': 'Terminal', autocapitalize: 'off', spellcheck: 'false', oninput: entered,
-      drawn: (element, fresh) => fresh && (element.addEventListener('compositionend', entered), element.focus()),
+      'aria-label': 'Terminal', autocapitalize: 'off', spellcheck: 'false', oninput: onInput,
+      drawn: (element, isNew) => isNew && (element.addEventListener('compositionend', onInput), element.focus()),
       onkeydown: (event) => {
         const text = sequence(event, screen);
         event.stopPropagation();
@@ -113,14 +113,14 @@ function terminal(state) {
 
 export function shell(pod) {
   const { namespace, name, uid } = pod.metadata;
-  const [container, chooser] = chosenContainer(pod);
+  const [container, containerSelect] = selectedContainer(pod);
   const state = use(`shell ${uid} ${container.name}`, (state, signal) => signal.addEventListener('abort', () => state.connection?.close()));
-  const path = address(pathOf('pods', namespace, name, 'exec'), { container: container.name, command: COMMAND, stdin: true, stdout: true, tty: true });
-  const runs = !!container.state.running;
+  const path = buildUrl(pathOf('pods', namespace, name, 'exec'), { container: container.name, command: COMMAND, stdin: true, stdout: true, tty: true });
+  const isRunning = !!container.state.running;
   return [
-    h('.tools', chooser, !state.connection && h('button.button.main', { disabled: !runs, onclick: () => open(state, path) }, 'Open a shell'),
+    h('.tools', containerSelect, !state.connection && h('button.button.main', { disabled: !isRunning, onclick: () => open(state, path) }, 'Open a shell'),
       h('span.quiet', state.connection ? 'Shift+Tab leaves the terminal.' : state.closeReason)),
-    state.screen ? terminal(state) : h('.card.fill', runs
+    state.screen ? terminal(state) : h('.card.fill', isRunning
       ? empty(`Runs bash or sh in ${container.name}`, h('p', 'If the image has neither, use ', h('code', 'kubectl debug'), ' to add a debug container.'))
       : empty(`${container.name} is not running`)),
   ];

@@ -8,14 +8,14 @@ import { once } from './watch.js';
 
 const REVIEW = { apiVersion: 'authentication.k8s.io/v1', kind: 'SelfSubjectReview' };
 
-export function enter(token) {
+export function submitToken(token) {
   if (/^[!-~]+$/.test(token)) setToken(token);
   else assign(session, { rejection: 'Invalid token: it must contain only ASCII characters and no spaces.' });
 }
 
 function onsubmit(event) {
   event.preventDefault();
-  enter(event.target.elements.token.value.trim().replace(/^Bearer /i, ''));
+  submitToken(event.target.elements.token.value.trim().replace(/^Bearer /i, ''));
 }
 
 export function signIn() {
@@ -28,7 +28,7 @@ export function signIn() {
     h('.brand', h('img', { src: 'ship.svg', alt: '' }), 'Trireme'),
     rejection && notice('bad', rejection),
     location.protocol === 'http:' ? h('p', 'Open the link printed by ', h('code', 'trireme dashboard'), '.') : [
-      h('input', { name: 'token', type: 'password', placeholder: 'Token', 'aria-label': 'Token', required: true, autocomplete: 'off', drawn: (it, fresh) => fresh && it.focus() }),
+      h('input', { name: 'token', type: 'password', placeholder: 'Token', 'aria-label': 'Token', required: true, autocomplete: 'off', drawn: (it, isNew) => isNew && it.focus() }),
       h('button.button.main', 'Sign in'),
       h('p.quiet', 'Create a token with ', h('code', 'kubectl create token ACCOUNT'), '. To sign in automatically, install a client certificate in your browser or run ', h('code', 'trireme dashboard'), '.'),
     ]);

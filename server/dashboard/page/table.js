@@ -3,7 +3,7 @@
 import { h } from './dom.js';
 import { assign, use } from './live.js';
 import { empty } from './components.js';
-import { go, refine, route } from './route.js';
+import { go, updateQuery, route } from './route.js';
 import { containsAll } from './format.js';
 
 /** Must match the row height in the style sheet. */
@@ -12,19 +12,19 @@ const SPARE_ROWS = 8;
 const MAX_COLUMN_CHARS = 52;
 const { compare } = new Intl.Collator('en', { numeric: true });
 
-function arrange(items, columns, filter, sort) {
-  const fits = containsAll(filter);
+function filterAndSort(items, columns, filter, sort) {
+  const matchesFilter = containsAll(filter);
   const labels = (item) => Object.entries(item.metadata?.labels ?? {}).map((pair) => pair.join('='));
-  const kept = items.filter((item) => !filter || fits([...columns.map((it) => it.text(item)), ...labels(item)].join(' ')));
+  const filtered = items.filter((item) => !filter || matchesFilter([...columns.map((it) => it.text(item)), ...labels(item)].join(' ')));
   const column = columns.find((it) => it.name === sort.replace(/^-/, '')) ?? columns[0];
   const order = column.number ? (a, b) => column.number(a) - column.number(b) : (a, b) => compare(column.text(a), column.text(b));
-  kept.sort(sort.startsWith('-') ? (a, b) => order(b, a) : order);
+  filtered.sort(sort.startsWith('-') ? (a, b) => order(b, a) : order);
   const widths = columns.map(({ name, text, show, wide }) => {
     if (wide) return 'minmax(22ch, 100fr)';
-    const letters = items.reduce((most, item) => Math.max(most, String(text(item) ?? '').length), name.length + 1);
-    return `minmax(${Math.min(letters, MAX_COLUMN_CHARS) * 0.84 + (show ? 5.5 : 4)}ch, 1fr)`;
+    const maxLength = items.reduce((max, item) => Math.max(max, String(text(item) ?? '').length), name.length + 1);
+    return `minmax(${Math.min(maxLength, MAX_COLUMN_CHARS) * 0.84 + (show ? 5.5 : 4)}ch, 1fr)`;
   });
-  return { kept, widths: widths.join(' ') };
+  return { kept: filtered, widths: widths.join(' ') };
 }
 
 /**
@@ -36,14 +36,14 @@ export function table({ name, items, columns, key, href, filter, sort: defaultSo
   const parameter = `sort-${name}`;
   const sort = route.query[parameter] ?? defaultSort;
   const inputs = [items, filter, sort, columns.length, stamp];
-  if (!inputs.every((it, index) => it === state.inputs?.[index])) Object.assign(state, { inputs }, arrange(items, columns, filter, sort));
-  const { kept, widths, top = 0 } = state;
-  if (!kept.length) return empty(items.length ? `No matches for “${filter}”` : none);
+  if (!inputs.every((it, index) => it === state.inputs?.[index])) Object.assign(state, { inputs }, filterAndSort(items, columns, filter, sort));
+  const { kept: filtered, widths, top = 0 } = state;
+  if (!filtered.length) return empty(items.length ? `No matches for “${filter}”` : none);
   const maxRows = Math.ceil(innerHeight / ROW_PX) + 2 * SPARE_ROWS;
-  const first = Math.max(0, Math.min(Math.floor(top / ROW_PX) - SPARE_ROWS, kept.length - maxRows));
+  const first = Math.max(0, Math.min(Math.floor(top / ROW_PX) - SPARE_ROWS, filtered.length - maxRows));
   const head = ({ name }) =>
     h('', { role: 'columnheader', 'aria-sort': { [name]: 'ascending', [`-${name}`]: 'descending' }[sort] },
-      h('button', { onclick: () => refine({ [parameter]: sort === name ? `-${name}` : name }) }, name));
+      h('button', { onclick: () => updateQuery({ [parameter]: sort === name ? `-${name}` : name }) }, name));
   const row = (item, index) => {
     const target = href?.(item);
     const open = (event) => void (target && !event.target.closest('a') && go(target));
@@ -53,11 +53,11 @@ export function table({ name, items, columns, key, href, filter, sort: defaultSo
       onkeydown: (event) => void (event.key === 'Enter' && open(event)),
     }, columns.map(({ text, show = text }) => h('', { role: 'cell', title: text(item) }, show(item))));
   };
-  const scrolled = (element) => void (element.scrollTop !== top && assign(state, { top: element.scrollTop }));
+  const syncScroll = (element) => void (element.scrollTop !== top && assign(state, { top: element.scrollTop }));
   return h('.table', {
-    role: 'table', 'aria-label': name, 'aria-rowcount': kept.length + 1, style: `--columns: ${widths}`,
-    onscroll: ({ target }) => scrolled(target), drawn: scrolled,
+    role: 'table', 'aria-label': name, 'aria-rowcount': filtered.length + 1, style: `--columns: ${widths}`,
+    onscroll: ({ target }) => syncScroll(target), drawn: syncScroll,
   },
   h('.head', { role: 'row' }, columns.map(head)),
-  h('.rows', { role: 'rowgroup', style: `height: ${kept.length * ROW_PX}px; padding-top: ${first * ROW_PX}px` }, kept.slice(first, first + maxRows).map(row)));
+  h('.rows', { role: 'rowgroup', style: `height: ${filtered.length * ROW_PX}px; padding-top: ${first * ROW_PX}px` }, filtered.slice(first, first + maxRows).map(row)));
 }

@@ -1,7 +1,7 @@
 // Watches and polling. A state has a `value`, or an `error` if the server rejected the request. During a transient
 // failure it has an `outage` and keeps its last value.
 
-import { address, fetchBody, failure, isTransient, lines, send, withTimeout } from './api.js';
+import { buildUrl, fetchBody, apiError, isTransient, lines, send, withTimeout } from './api.js';
 import { pause, redraw, redrawSoon, use } from './live.js';
 
 const TABLE = 'application/json;as=Table;v=v1;g=meta.k8s.io';
@@ -14,12 +14,12 @@ const RETRY_MS = 1000;
 /** Retry interval after a rejection. Permissions may be granted, or the object created, later. */
 const REJECTED_RETRY_MS = 10_000;
 
-/** Calls `round` repeatedly. If `pauseMs` is infinite, stops after the first success or permanent error. */
-export async function repeatWithRetry(state, signal, pauseMs, round) {
+/** Calls `attempt` repeatedly. If `pauseMs` is infinite, stops after the first success or permanent error. */
+export async function repeatWithRetry(state, signal, pauseMs, attempt) {
   while (!signal.aborted) {
     let waitMs = pauseMs;
     try {
-      await round();
+      await attempt();
       state.error = state.outage = null;
     } catch (error) {
       const transient = isTransient(error);
@@ -42,7 +42,7 @@ export function poll(path, pauseMs, { key = '', ...options } = {}) {
 export const once = (path, options) => poll(path, Infinity, options);
 
 /** Builds the URL of a dashboard API endpoint. */
-export const dashboardApi = (name, parameters) => address(`/dashboard/api/${name}`, parameters);
+export const dashboardApi = (name, parameters) => buildUrl(`/dashboard/api/${name}`, parameters);
 
 function listAndWatch(path, selectors, accept, state, signal) {
   let cache = new Map();
@@ -50,11 +50,11 @@ function listAndWatch(path, selectors, accept, state, signal) {
   const itemsOf = (body) => {
     if (body.kind !== 'Table') return body.items ?? [body];
     if (body.columnDefinitions?.length) state.columns = body.columnDefinitions;
-    const named = (cells) => Object.fromEntries(state.columns.map(({ name }, index) => [name, cells[index]]));
-    return (body.rows ?? []).map(({ object, cells }) => ({ metadata: object.metadata, cells: named(cells) }));
+    const cellsByName = (cells) => Object.fromEntries(state.columns.map(({ name }, index) => [name, cells[index]]));
+    return (body.rows ?? []).map(({ object, cells }) => ({ metadata: object.metadata, cells: cellsByName(cells) }));
   };
   const keyOf = ({ metadata }) => `${metadata.namespace}/${metadata.name}`;
-  const keep = (map, item) => {
+  const store = (map, item) => {
     delete item.metadata.managedFields;
     map.set(keyOf(item), item);
   };
@@ -66,30 +66,30 @@ function listAndWatch(path, selectors, accept, state, signal) {
     const all = new Map();
     let page;
     do {
-      page = await fetchBody(address(path, { ...selectors, limit: PAGE, continue: page?.metadata.continue }), { accept, signal });
-      itemsOf(page).forEach((item) => keep(all, item));
+      page = await fetchBody(buildUrl(path, { ...selectors, limit: PAGE, continue: page?.metadata.continue }), { accept, signal });
+      itemsOf(page).forEach((item) => store(all, item));
     } while (page.metadata.continue);
     [cache, version] = [all, page.metadata.resourceVersion];
     publish(redraw);
   };
-  const changes = async () => {
+  const watchChanges = async () => {
     const query = { ...selectors, watch: true, allowWatchBookmarks: true, resourceVersion: version, timeoutSeconds: WATCH_S };
-    const response = await send(address(path, query), { accept, signal: withTimeout((WATCH_S + OVERDUE_S) * 1000, signal) });
+    const response = await send(buildUrl(path, query), { accept, signal: withTimeout((WATCH_S + OVERDUE_S) * 1000, signal) });
     if (state.outage) publish(redraw);
     for await (const batch of lines(response)) {
       for (const { type, object } of batch.filter(Boolean).map((line) => JSON.parse(line))) {
-        if (type === 'ERROR') throw failure(object);
+        if (type === 'ERROR') throw apiError(object);
         const [item] = type === 'BOOKMARK' ? [] : itemsOf(object);
         version = (item ?? object).metadata.resourceVersion;
         if (type === 'DELETED') cache.delete(keyOf(item));
-        else if (item) keep(cache, item);
+        else if (item) store(cache, item);
       }
       publish(redrawSoon);
     }
   };
   repeatWithRetry(state, signal, 100, async () => {
     if (!version) await list();
-    await changes().catch(async (error) => {
+    await watchChanges().catch(async (error) => {
       if (isTransient(error)) throw error;
       // The resource version has expired, or the user may list but not watch.
       version = null;
@@ -100,14 +100,14 @@ function listAndWatch(path, selectors, accept, state, signal) {
 
 /** Watches the objects of a collection. */
 export const objects = (path, selectors) =>
-  use(`objects ${address(path, selectors)}`, (state, signal) => listAndWatch(path, selectors, undefined, state, signal));
+  use(`objects ${buildUrl(path, selectors)}`, (state, signal) => listAndWatch(path, selectors, undefined, state, signal));
 
 /** Watches a collection as a Table: each row has metadata and the `cells` that kubectl prints under `columns`. */
 export const rows = (path, selectors) =>
-  use(`rows ${address(path, selectors)}`, (state, signal) => listAndWatch(path, selectors, TABLE, state, signal));
+  use(`rows ${buildUrl(path, selectors)}`, (state, signal) => listAndWatch(path, selectors, TABLE, state, signal));
 
 /** Returns whether the user is authorized for an action, or undefined while the check is pending. */
-export function may(verb, kind, { namespace, name, subresource } = {}) {
+export function isAuthorized(verb, kind, { namespace, name, subresource } = {}) {
   const resourceAttributes = { verb, group: kind.group, resource: kind.plural, namespace, name, subresource };
   const body = { apiVersion: 'authorization.k8s.io/v1', kind: 'SelfSubjectAccessReview', spec: { resourceAttributes } };
   return once('/apis/authorization.k8s.io/v1/selfsubjectaccessreviews', { method: 'POST', body }).value?.status.allowed;

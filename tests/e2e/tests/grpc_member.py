@@ -16,8 +16,8 @@ METHOD = "/test.Echo/Who"
 
 
 def serve(port, name):
-    who = grpc.unary_unary_rpc_method_handler(lambda request, context: name.encode())
-    handlers = grpc.method_handlers_generic_handler("test.Echo", {"Who": who})
+    handler = grpc.unary_unary_rpc_method_handler(lambda request, context: name.encode())
+    handlers = grpc.method_handlers_generic_handler("test.Echo", {"Who": handler})
     server = grpc.server(concurrent.futures.ThreadPoolExecutor(max_workers=4))
     server.add_generic_rpc_handlers((handlers,))
     server.add_insecure_port(f"0.0.0.0:{port}")
@@ -30,9 +30,9 @@ def call(target, count, pairs):
     metadata = [tuple(pair.split("=", 1)) for pair in pairs]
     responses = collections.Counter()
     with grpc.insecure_channel(target) as channel:
-        who = channel.unary_unary(METHOD)
+        stub = channel.unary_unary(METHOD)
         for _ in range(count):
-            response = who(b"", metadata=metadata, timeout=20, wait_for_ready=True)
+            response = stub(b"", metadata=metadata, timeout=20, wait_for_ready=True)
             responses[response.decode()] += 1
     print(json.dumps(responses), flush=True)
 

@@ -189,10 +189,10 @@ for path in sorted(path for root in proto_roots for path in root.rglob("generate
     package = "io.k8s." + re.search(r"^package k8s\.io\.(\S+);", text, re.M).group(1) + "."
     for name, body in re.findall(r"^message (\w+) \{(.*?)^\}", text, re.M | re.S):
         fields = messages[package + name] = []
-        for sort, kind, field, number in re.findall(r"(optional|repeated|map<string,) ([\w.]+)>? (\w+) = (\d+);", body):
+        for label, kind, field, number in re.findall(r"(optional|repeated|map<string,) ([\w.]+)>? (\w+) = (\d+);", body):
             if kind not in SCALARS:
                 kind = kind.replace(".k8s.io.", "io.k8s.") if "." in kind else package + kind
-            fields.append((number, field, {"optional": "", "repeated": "[]"}.get(sort, "{}"), kind))
+            fields.append((number, field, {"optional": "", "repeated": "[]"}.get(label, "{}"), kind))
 
 
 def json_name(definition, field, parent):

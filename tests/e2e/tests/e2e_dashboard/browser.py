@@ -37,9 +37,9 @@ def install_certificates(home, files, with_certificate):
     bundle = home / "user.p12"
     run("openssl", "pkcs12", "-export", "-in", files / "user.pem", "-inkey", files / "user-key.pem", "-passout", "pass:", "-out", bundle)
     run("pk12util", "-d", f"sql:{store}", "-i", bundle, "-W", "")
-    always = {"auto_select_certificate": {"https://*,*": {"setting": {"filters": [{}]}}}}
+    exceptions = {"auto_select_certificate": {"https://*,*": {"setting": {"filters": [{}]}}}}
     (home / "Default").mkdir()
-    (home / "Default/Preferences").write_text(json.dumps({"profile": {"content_settings": {"exceptions": always}}}))
+    (home / "Default/Preferences").write_text(json.dumps({"profile": {"content_settings": {"exceptions": exceptions}}}))
 
 
 class Browser:
@@ -71,9 +71,9 @@ class Browser:
 
     def receive(self):
         while b"\0" not in self.read:
-            more = select.select([self.process.stdout], [], [], TIMEOUT_S)[0] and self.process.stdout.read(1 << 20)
-            assert more, f"chromium is not responding: {self.log.read_text()[-2000:]}"
-            self.read += more
+            chunk = select.select([self.process.stdout], [], [], TIMEOUT_S)[0] and self.process.stdout.read(1 << 20)
+            assert chunk, f"chromium is not responding: {self.log.read_text()[-2000:]}"
+            self.read += chunk
         message, self.read = self.read.split(b"\0", 1)
         return json.loads(message)
 
@@ -93,7 +93,7 @@ class Browser:
 
     def until(self, expression):
         """Waits until the expression is truthy. Fails on any page exception or Content Security Policy violation."""
-        end = time.monotonic() + TIMEOUT_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 value = self.value(expression)
@@ -102,7 +102,7 @@ class Browser:
             assert not self.errors, self.errors
             if value:
                 return value
-            assert time.monotonic() < end, f"timed out waiting for {expression}; page text:\n{self.value('document.body.innerText')[:3000]}"
+            assert time.monotonic() < deadline, f"timed out waiting for {expression}; page text:\n{self.value('document.body.innerText')[:3000]}"
             time.sleep(POLL_INTERVAL_S)
 
     @staticmethod

@@ -101,7 +101,7 @@ def keyboard_opens_logs_and_shell(page):
 
 
 def terminal_handles_split_escape_sequences(page):
-    for written, wanted in [
+    for written, expected in [
         ("abcdefg", "abcde|fg|"),
         ("abcde\r\nf", "abcde|f|"),
         ("1\r\n2\r\n3\r\n4", "2|3|4"),
@@ -110,13 +110,13 @@ def terminal_handles_split_escape_sequences(page):
         ("ab\r\ncd\r\nef\x1b[2;2H\x1b[J", "ab|c|"),
         ("\x1b]0;title\x07\x1b(B\x1b[1;38;5;200mé\x1b[99999999999;99999999999Hz\x1b[99999999999@", "é||"),
     ]:
-        shown = page.value(f"""import('/dashboard/screen.js').then(({{ Screen }}) => {{
+        actual = page.value(f"""import('/dashboard/screen.js').then(({{ Screen }}) => {{
             const screen = new Screen();
             screen.resize(5, 3);
             for (const letter of {json.dumps(written)}) screen.write(letter);
             return screen.lines.map((cells) => cells.map(([it]) => it).join('').trimEnd()).join('|');
         }})""")
-        assert shown == wanted, (written, shown)
+        assert actual == expected, (written, actual)
 
 
 def scales_workload(page):
@@ -152,16 +152,16 @@ def token_is_limited_to_its_namespace(page):
 
 def client_certificate_is_rejected_cross_origin(page):
     pod = f"/api/v1/namespaces/shop/pods/{visitor()}"
-    opens = f"""new Promise((resolve) => Object.assign(
+    open_websocket = f"""new Promise((resolve) => Object.assign(
         new WebSocket('{FIRST.replace("https", "wss")}{pod}/exec?container=app&command=true&stdout=1', 'v4.channel.k8s.io'),
         {{ onopen: () => resolve(true), onerror: () => resolve(false) }}))"""
     page.open(f"{FIRST}/dashboard")
     page.wait_for(".tile", "Servers3 / 3")
-    assert page.value(opens)
+    assert page.value(open_websocket)
     # A response proxied from a pod has a different origin, although it comes from the server's address.
     page.open(f"{FIRST}{pod}:15090/proxy/stats/prometheus")
     page.wait_for("body", "istio_requests_total")
-    assert page.value("origin") == "null" and not page.value(opens)
+    assert page.value("origin") == "null" and not page.value(open_websocket)
     page.value(f"location.href = '{FIRST}{pod}'")
     page.wait_for("body", "not accepted for cross-site browser requests")
 
@@ -199,10 +199,10 @@ def survives_server_failure(page, direct):
     page.wait_for(".node", "catalog-v1")
 
 
-def step(part, *pages):
+def step(test, *pages):
     begin = time.monotonic()
-    part(*pages)
-    print(f"{part.__name__.replace('_', ' ')}: {time.monotonic() - begin:.1f} s", flush=True)
+    test(*pages)
+    print(f"{test.__name__.replace('_', ' ')}: {time.monotonic() - begin:.1f} s", flush=True)
 
 
 if __name__ == "__main__":
@@ -214,7 +214,7 @@ if __name__ == "__main__":
         step(terminal_handles_split_escape_sequences, browser)
         step(scales_workload, browser)
         step(token_is_limited_to_its_namespace, browser)
-        with Browser(FILES, with_certificate=True) as certified:
-            step(client_certificate_is_rejected_cross_origin, certified)
-            step(survives_server_failure, browser, certified)
+        with Browser(FILES, with_certificate=True) as cert_browser:
+            step(client_certificate_is_rejected_cross_origin, cert_browser)
+            step(survives_server_failure, browser, cert_browser)
         step(large_table_is_virtualized, browser)

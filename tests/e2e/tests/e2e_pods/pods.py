@@ -24,12 +24,12 @@ def over_websockets():
     print("logged")
 
 
-listens = client.V1Probe(tcp_socket=client.V1TCPSocketAction(port=8080), period_seconds=1)
+probe = client.V1Probe(tcp_socket=client.V1TCPSocketAction(port=8080), period_seconds=1)
 body = client.V1Pod(
     metadata=client.V1ObjectMeta(name="snake", labels={"app": "snake"}),
     spec=client.V1PodSpec(
         termination_grace_period_seconds=1,
-        containers=[client.V1Container(name="main", image="trireme.local/hello", readiness_probe=listens)],
+        containers=[client.V1Container(name="main", image="trireme.local/hello", readiness_probe=probe)],
     ),
 )
 created = api.create_namespaced_pod("default", body)
