@@ -330,7 +330,7 @@ impl Faults {
             kind,
             format_args!(
                 "{kind} {host}: {} unsynced batches kept, {} lost, restart in {down_ms} ms",
-                loss.kept, loss.lost
+                loss.surviving, loss.lost
             ),
         );
         self.schedule(now_ms + down_ms, Scheduled::Restart { server });

@@ -148,7 +148,10 @@ mod tests {
         (1..=50_000).for_each(|number| store.add(span("loud", number)));
         assert!(store.bytes <= MAX_BYTES);
         let stored_spans = |number| store.spans(&[&span("", number).trace]).len();
-        assert_eq!([kept(0), kept(1), kept(50_000)], [1, 0, 1]);
+        assert_eq!(
+            [stored_spans(0), stored_spans(1), stored_spans(50_000)],
+            [1, 0, 1]
+        );
         let found = store.find(&Search::default());
         assert_eq!((found.len(), found[0].0), (MAX_TRACES, 50_000));
         let count = |search| store.find(&search).len();

@@ -43,9 +43,9 @@ pub enum Violation {
     Duplicate { value: u64 },
     #[error("{value} was acknowledged before a read that does not contain it")]
     Lost { value: u64 },
-    #[error("two reads disagree about element {position}: {one:?} and {other:?}")]
+    #[error("two reads disagree about element {place}: {one:?} and {other:?}")]
     Forked {
-        position: usize,
+        place: usize,
         one: Option<u64>,
         other: Option<u64>,
     },
@@ -80,9 +80,9 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     let mut indexes = BTreeMap::new();
     // Among the elements checked so far, the one whose append was invoked last.
     let mut latest: Option<(usize, u64)> = None;
-    for (position, value) in longest.iter().enumerate() {
+    for (place, value) in longest.iter().enumerate() {
         let value = *value;
-        if indexes.insert(value, position).is_some() {
+        if indexes.insert(value, place).is_some() {
             return Err(Violation::Duplicate { value });
         }
         let (append, outcome) = appends.get(&value).ok_or(Violation::Invented { value })?;
@@ -100,13 +100,12 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
         }
     }
     for (read, list) in &reads {
-        let differs =
-            (0..list.len()).find(|position| list.get(*position) != longest.get(*position));
-        if let Some(position) = differs {
+        let differs = (0..list.len()).find(|place| list.get(*place) != longest.get(*place));
+        if let Some(place) = differs {
             return Err(Violation::Forked {
-                position,
-                one: list.get(position).copied(),
-                other: longest.get(position).copied(),
+                place,
+                one: list.get(place).copied(),
+                other: longest.get(place).copied(),
             });
         }
         let early = list
@@ -151,10 +150,10 @@ fn check_read_lengths(
             before = before.max(*length);
         }
         while let Some((_, value)) = acknowledged.next_if(|(returned, _)| *returned < invoked) {
-            let position = indexes.get(value).copied().unwrap_or(usize::MAX);
-            required = required.max(Some((position, *value)));
+            let place = indexes.get(value).copied().unwrap_or(usize::MAX);
+            required = required.max(Some((place, *value)));
         }
-        if let Some((_, value)) = required.filter(|(position, _)| *position >= found) {
+        if let Some((_, value)) = required.filter(|(place, _)| *place >= found) {
             return Err(Violation::Lost { value });
         }
         if found < before {
@@ -237,7 +236,7 @@ mod tests {
         assert_eq!(
             verdict(&[read(&[1, 2, 3], 8, 9), read(&[1, 2, 4], 10, 11)]),
             Violation::Forked {
-                position: 2,
+                place: 2,
                 one: Some(3),
                 other: Some(4)
             }

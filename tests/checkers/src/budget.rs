@@ -6,12 +6,8 @@ use std::collections::BTreeMap;
 pub enum Violation {
     #[error("only {healthy} healthy pods are left, but the budget requires {desired}")]
     TooFewPods { healthy: i64, desired: i64 },
-    #[error("{used} {resource_name} are in use, but the quota is {hard}")]
-    OverQuota {
-        resource_name: String,
-        used: i64,
-        hard: i64,
-    },
+    #[error("{used} {what} are in use, but the quota is {hard}")]
+    OverQuota { what: String, used: i64, hard: i64 },
 }
 
 /// Checks that at least as many pods are healthy as the PodDisruptionBudget requires. This holds as long as pods are
@@ -28,11 +24,11 @@ pub fn within_quota(
     used: &BTreeMap<String, i64>,
     hard: &BTreeMap<String, i64>,
 ) -> Result<(), Violation> {
-    for (resource_name, hard) in hard {
-        let used = used.get(resource_name).copied().unwrap_or(0);
+    for (what, hard) in hard {
+        let used = used.get(what).copied().unwrap_or(0);
         if used > *hard {
             return Err(Violation::OverQuota {
-                resource_name: resource_name.clone(),
+                what: what.clone(),
                 used,
                 hard: *hard,
             });
@@ -58,7 +54,7 @@ mod tests {
         let amounts = |list: &[(&str, i64)]| -> BTreeMap<String, i64> {
             let owned = list
                 .iter()
-                .map(|(resource_name, amount)| ((*resource_name).to_owned(), *amount));
+                .map(|(what, amount)| ((*what).to_owned(), *amount));
             owned.collect()
         };
         let hard = amounts(&[("pods", 3), ("secrets", 1)]);

@@ -137,11 +137,11 @@ fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool
             .filter(|frame| frame.kind == SETTINGS && frame.flags & ACK == ack)
             .count()
     };
-    let (sent, acknowledged) = (settings(theirs, 0), settings(ours, ACK));
-    assert!(acknowledged <= sent);
+    let (peer_settings, acknowledged) = (settings(theirs, 0), settings(ours, ACK));
+    assert!(acknowledged <= peer_settings);
     if !broken {
         assert_eq!(acknowledged.len(), sent.len());
-        assert_eq!(acknowledged, sent);
+        assert_eq!(acknowledged, peer_settings);
     }
     let used: usize = theirs
         .iter()
@@ -273,9 +273,8 @@ fn is_sensitive(field: &Field) -> bool {
     matches!(field, Field::Header(_, value) if value.is_sensitive())
 }
 
-/// Checks three HPACK properties: decoded blocks survive a round trip through the encoder, sensitive fields stay
-/// sensitive, and the dynamic table never exceeds the agreed size. The first input byte sets the maximum table size
-/// that the peer allows the encoder to use.
+/// Decoded HPACK blocks survive a round trip through the encoder, sensitive fields stay sensitive, and the dynamic
+/// table never exceeds the agreed size. The first byte sets the table size that the encoder's peer allows.
 pub fn hpack(bytes: &[u8]) {
     let Some((allowed, bytes)) = bytes.split_first() else {
         return;
